@@ -21,6 +21,8 @@ from bench.metadata import Row, at, row
 from millpond.testing import LocalCluster
 
 MESSAGES: Final = 600
+REQUESTS: Final = 60
+REQUEST_BATCHES: Final = 30
 JOBS_A_SECOND: Final = 200
 VALUE: Final = b"x" * 100
 
@@ -47,17 +49,21 @@ def _processor_us(pid: int) -> float:
     return sum(int((thread / "schedstat").read_text().split()[0]) for thread in threads) / 1000
 
 
-def _counts(who: str, stats: pstats.Stats) -> dict[str, float]:
+def _counts(who: str, stats: pstats.Stats, count: int) -> dict[str, float]:
     turns = sum(found[1] for (_, _, name), found in stats.stats.items() if name == "_run_once")
-    return {f"{who}_calls": stats.total_calls / MESSAGES, f"{who}_turns": turns / MESSAGES}
+    in_python = sum(found[1] for (file, _, _), found in stats.stats.items() if file != "~")
+    totals = {"calls": stats.total_calls, "python_calls": in_python, "turns": turns}
+    return {f"{who}_{name}": total / count for name, total in totals.items()}
 
 
-async def _measured(name: str, directory: Path, work: Callable[[], Awaitable[list[float]]]) -> Row:
+async def _measured(
+    name: str, directory: Path, work: Callable[[], Awaitable[list[float]]], count: int = MESSAGES
+) -> Row:
     brokers, client = [*children(os.getpid())], os.getpid()
     await work()
     before = {pid: _processor_us(pid) for pid in (client, *brokers)}
     took = sorted(await work())
-    used = {pid: (_processor_us(pid) - us) / MESSAGES for pid, us in before.items()}
+    used = {pid: (_processor_us(pid) - us) / count for pid, us in before.items()}
     for pid in brokers:
         os.kill(pid, signal.SIGUSR1)
     with cProfile.Profile() as profile:
@@ -73,7 +79,7 @@ async def _measured(name: str, directory: Path, work: Callable[[], Awaitable[lis
         path.unlink()
     counts = {}
     for who, stats in profiles.items():
-        counts |= _counts(who, stats)
+        counts |= _counts(who, stats, count)
         if kept := os.environ.get("PROFILES"):
             stats.dump_stats(Path(kept) / f"{'-'.join(name.replace(',', '').split())}-{who}.prof")
     client_us = used.pop(client)
@@ -122,11 +128,28 @@ async def _cluster(brokers: int, directory: Path) -> list[Row]:
             tasks.create_task(worker.run(handle))
             rows.append(await _measured(f"job, {brokers}", directory, jobs))
             await worker.close()
+        partitions = brokers * REQUEST_BATCHES
+        await client.admin.create_topic("small", partitions=partitions)
+        async with client.producer(linger=1) as lingering:
+
+            async def small_batches() -> list[float]:
+                took = []
+                for _ in range(REQUESTS):
+                    began = time.perf_counter()
+                    for partition in range(partitions):
+                        await lingering.enqueue("small", 10 * VALUE, partition=partition)
+                    await lingering.flush()
+                    took.append(1e3 * (time.perf_counter() - began))
+                return took
+
+            rows.append(
+                await _measured(f"small batch, {brokers}", directory, small_batches, REQUESTS * partitions)
+            )
     return rows
 
 
 def calls() -> Iterator[Row]:
-    """An awaited send, and a job at 200 a second until its handler, on one and on three brokers."""
+    """An awaited send, a job until its handler, and one of 30 small batches, on one and on three brokers."""
     directory, path = Path(tempfile.mkdtemp()), os.environ.get("PYTHONPATH", "")
     (directory / "sitecustomize.py").write_text(_PROFILER)
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(directory), path)))

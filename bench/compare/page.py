@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from bench import targets
 from bench.compare.settings import SETTINGS, SYNC_MS, WORKS, Setting
-from bench.compare.systems import OURS, YARDSTICKS
+from bench.compare.systems import OURS, PEERS
 from bench.other_load import CORES_MAX
 from bench.targets import two_digits
 
@@ -27,17 +27,25 @@ HEADLINES: Final = (
     ("from a send to a reader at 2,000 keyed records per second, median", "steady-12", 0.0),
     ("best case (no keys, one partition): records written per second", "each", 0.0),
     ("best case: records read per second", "read", 0.0),
-    ("messages of a work queue a second, by one worker", "jobs", 0.0),
+    ("work queue messages per second, one worker", "jobs", 0.0),
     ("one awaited send, median", "await", 0.0),
     ("the same on a disk whose syncs take 2 ms, as in a cloud", "await", SYNC_MS),
 )
+KEYED: Final = tuple(name for name, work in WORKS.items() if work.partitions)
+KEYED_COLUMNS: Final = {
+    OURS: OURS,
+    "gRPC only": "millpond, gRPC only",
+    "earlier": "the last release",
+    "Kafka": "Kafka, `flush.messages=1`",
+    "Kafka unsynced": "Kafka, not synced",
+}
 COMPARED: Final = Path("compare.json")
 Measured = Mapping[str, Any]
 
 
 def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines of a table for each setting with all works or a slower disk, and of one for others."""
-    versions = {each["system"]: each["version"] for each in found if each["system"] not in YARDSTICKS}
+    versions = {each["system"]: each["version"] for each in found if each["system"] in (OURS, *PEERS)}
     names = " | ".join(name if name == OURS else f"{name} {version}" for name, version in versions.items())
     rule = f"|{' --- |' * (len(versions) + 1)}"
     by_row = {(each["setting"], each["work"], each["system"]): each for each in found}
@@ -56,6 +64,7 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
         yield from (
             line(WORKS[name].title + "; median, p99" * WORKS[name].is_latency, setting, name, _figure)
             for name in works
+            if name not in KEYED
         )
         title = "the servers' CPU time for a million records, a call for each"
         yield line(title, setting, "each", lambda each: f"{two_digits(each['server_cpu_seconds'])} s")
@@ -64,6 +73,17 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
     yield f"\n| a call for each record | {names} | {OURS}, many records a call |\n{rule} --- |"
     for setting in map(str, SETTINGS[len(whole) :]):
         yield f"{line(setting, setting, 'each', _figure)} {_figure(by_row[setting, 'columns', OURS])} |"
+
+
+def keyed(found: Sequence[Measured]) -> Iterator[str]:
+    """Yield the lines of the table of keyed workloads on three brokers."""
+    cells = {
+        (each["work"], each["system"]): _figure(each) for each in found if each["setting"] == str(Setting(3))
+    }
+    yield f"| three brokers | {' | '.join(KEYED_COLUMNS.values())} |\n|{' --- |' * (len(KEYED_COLUMNS) + 1)}"
+    for name in KEYED:
+        title = WORKS[name].title + "; median, p99" * WORKS[name].is_latency
+        yield f"| {title} | {' | '.join(cells.get((name, system), '') for system in KEYED_COLUMNS)} |"
 
 
 def _figure(measured: Measured) -> str:
@@ -115,6 +135,7 @@ def main() -> None:
     reached = json.loads(targets.FILE.read_text())
     check_undisturbed([*report["measured"], *reached])
     page = filled(PAGE.read_text(), "compared", compared(report["measured"], report["machine"]))
+    page = filled(page, "keyed", keyed(report["measured"]))
     PAGE.write_text(filled(page, "targets", asked(reached)))
     README.write_text(filled(README.read_text(), "figures", headlines(report["measured"])))
 

@@ -97,13 +97,12 @@ class Credits:
     single: ClassVar = CreditReturned
 
 
+Rows = Pushes | Acknowledgements | Credits
 FromFollower = Hello | PositionReported | Acknowledgements | Acknowledged | Credits | CreditReturned
 FromLeader = Answered | Pushes | Pushed
 
 
-def send_rows(
-    send: Callable[[Any], None], message: Pushes | Acknowledgements | Credits, feature_level: int
-) -> None:
+def send_rows(send: Callable[[Any], None], message: Rows, feature_level: int) -> None:
     """Send the message, or one message for each of its rows while older brokers may be in the cluster."""
     if feature_level >= ROWS_LEVEL:
         send(message)

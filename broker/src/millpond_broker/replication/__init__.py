@@ -28,6 +28,7 @@ Other brokers:
 
     leader_stream           the streams from followers: answers and pushes
     follower_stream         the streams to leaders
+    gathering               lets their acknowledgements share a message
     isr_requests            asks the controller to change an ISR, or to end a leadership
     recovered               tells the controller what the logs have after a stop
     confirming              confirms that this broker still leads

@@ -21,7 +21,13 @@ from typing import Final, Protocol
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
+from millpond_broker.core.replication.follower import (
+    NO_EFFECTS,
+    Follower,
+    FollowerEffects,
+    FollowerFault,
+    FollowerState,
+)
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push, Serving
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.deletion_guard import DeletionGuard
@@ -363,6 +369,8 @@ class Following:
         if self._machine.high_watermark != self._shown_high_watermark:
             self._shown_high_watermark = self._machine.high_watermark
             partition.wake_watchers()
+        if effects is NO_EFFECTS:
+            return
         while effects.trim_to is not None:
             log = partition.log
             assert log is not None, "the log is not being truncated"

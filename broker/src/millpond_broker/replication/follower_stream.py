@@ -2,7 +2,7 @@
 
 All partitions that follow the same broker share its stream. Each message is passed to the `Following` of its
 partition. Credit is returned for every push, whether it was appended or dropped (rule 38). The
-acknowledgements of one turn of the event loop share a message.
+acknowledgements that follow from one sync, or from one message, share a message.
 
 `roles` puts partitions on the streams, and `replica_manager` runs them. `leader_stream` is the other end.
 """
@@ -39,6 +39,7 @@ from millpond_broker.peers.replication_messages import (
     send_rows,
 )
 from millpond_broker.replication.follower import Following
+from millpond_broker.replication.gathering import Gathering
 from millpond_broker.replication.metadata_view import MetadataView
 from millpond_broker.replication.partition import Key
 
@@ -67,7 +68,12 @@ class StreamToLeader:
     """Keeps a stream to one leader open, and dispatches its messages. `run` is its task, until cancelled."""
 
     def __init__(
-        self, leader: int, streams: PeerStreams, view: MetadataView, stream_numbers: Iterator[int]
+        self,
+        leader: int,
+        streams: PeerStreams,
+        view: MetadataView,
+        stream_numbers: Iterator[int],
+        gathering: Gathering,
     ) -> None:
         """`stream_numbers` yields increasing numbers, by which the leader knows the latest stream."""
         self.leader: Final = leader
@@ -83,9 +89,9 @@ class StreamToLeader:
         # Bytes that were received on this stream and not yet returned as credit.
         self._credit_due: dict[Key, int] = {}
         self._credit_due_bytes = 0
-        # The acknowledgements of this turn of the event loop. If there are any, their sending is scheduled.
+        # The acknowledgements that wait for the end of the gathering.
         self._acknowledgements: list[tuple[bytes, int, Acknowledgement]] = []
-        self._call_soon = asyncio.get_running_loop().call_soon
+        self._gathering = gathering
         # Set when a partition is added while there is no stream, which ends a pause between attempts.
         self._retry_now = asyncio.Event()
         # Whether any message has come on this stream.
@@ -203,7 +209,6 @@ class StreamToLeader:
         finally:
             self._stream = None
             self._waiting_pushes.clear()
-            self._acknowledgements = []
             self._reset_credit()
             stream.close()
             for following in list(self._followings.values()):
@@ -216,7 +221,8 @@ class StreamToLeader:
         for message in messages:
             match message:
                 case Pushes():
-                    self._take_pushes(message.rows)
+                    with self._gathering:
+                        self._take_pushes(message.rows)
                 case Pushed():
                     self._take_pushes((message,))
                 case Answered(topic_id, number, answer):
@@ -237,19 +243,14 @@ class StreamToLeader:
 
     def acknowledge(self, key: Key, acknowledgement: Acknowledgement) -> None:
         """See `LeaderLink`."""
-        if not self._acknowledgements:
-            self._call_soon(self._send_acknowledgements)
-        topic_id, number = key
-        self._acknowledgements.append((topic_id, number, acknowledgement))
+        self._acknowledgements.append((key[0], key[1], acknowledgement))
+        if len(self._acknowledgements) == 1:
+            self._gathering.at_end(self._send_acknowledgements)
 
     def _send_acknowledgements(self) -> None:
         rows, self._acknowledgements = self._acknowledgements, []
         if rows and self._stream is not None:
-            try:
-                send_rows(self._stream.send, Acknowledgements(rows), self._view.image.feature_level)
-            except Exception:  # re-raised; the position reports on a new stream replace these rows
-                self._stream.close()
-                raise
+            send_rows(self._stream.send, Acknowledgements(rows), self._view.image.feature_level)
 
     def _return_credit(self) -> None:
         rows = [(*key, size_bytes) for key, size_bytes in self._credit_due.items()]
@@ -269,6 +270,7 @@ class StreamsToLeaders:
         """`streams` is None if this broker runs alone."""
         self._streams = streams
         self._view = view
+        self.gathering: Final = Gathering()
         self._by_leader: dict[int, StreamToLeader] = {}
         self._tasks: asyncio.TaskGroup | None = None
         self._stream_numbers = count(1)
@@ -288,7 +290,7 @@ class StreamsToLeaders:
         stream = self._by_leader.get(leader)
         if stream is None:
             assert self._streams is not None, "a broker that runs alone follows no other"
-            stream = StreamToLeader(leader, self._streams, self._view, self._stream_numbers)
+            stream = StreamToLeader(leader, self._streams, self._view, self._stream_numbers, self.gathering)
             self._by_leader[leader] = stream
             if self._tasks is not None:
                 self._tasks.create_task(stream.run(), name=f"stream to {leader}")

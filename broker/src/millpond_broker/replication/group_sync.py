@@ -7,11 +7,11 @@ not more frequent. With flush=interval, a log is synced `flush_interval_ms` afte
 
 There are three kinds of rounds:
 
-- *own*: normally each log gets its own round at once, so that no write waits for the sync of another file.
-- *journal*: if more logs are due than there are threads, their small appends are copied to the journal, and
-  only that is synced (rule 72).
-- *shared*: if there are still too many logs, they are synced in one round. So are all logs while the disk is
-  so quick that waking several threads would cost more than the syncs.
+- *journal*: if several logs are due, their small appends are copied to the journal, and only that is synced
+  (rule 72).
+- *own*: each other log gets its own round immediately, so that it does not wait for the sync of another file.
+- *shared*: if there are more such logs than threads, they are synced in one round. They also share one while
+  the disk is so quick that waking several threads would cost more than the syncs.
 
 When a few records are all that waits and the last sync was quick, the event loop stands still for the sync
 instead of being woken by it. The sync still runs in the thread, so a disk that hangs stalls no heartbeat.
@@ -36,6 +36,7 @@ from typing import Final, Literal
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.replication.gathering import Gathering
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.group_commit import GroupCommit, Synced
 from millpond_broker.storage.journal import Journal
@@ -84,7 +85,9 @@ class Syncer:
         metrics: BrokerMetrics,
         *,
         failed: Callable[[Partition], None],
+        gathering: Gathering,
     ) -> None:
+        self._gathering = gathering
         self._group_commit = group_commit
         self.journal: Final = journal
         self._calls = Calls(disk)
@@ -225,8 +228,7 @@ class Syncer:
             return
         try:
             free_threads = OWN_ROUNDS_MAX - self._rounds["own"]
-            is_journal_in_use = self._for_journal or self._rounds["journal"]
-            if len(self._due) >= JOURNAL_LOGS_MIN or is_journal_in_use:
+            if len(self._due) >= JOURNAL_LOGS_MIN or len(self._due) > free_threads or self._for_journal:
                 self._offer_to_journal()
             due = self._due
             is_quick = self._was_quick and not self._began  # and no round is running
@@ -303,7 +305,8 @@ class Syncer:
         seconds = self._synced_at - self._began.pop(next(iter(parts)))
         self._rounds[kind] -= 1
         self._was_quick = seconds <= QUICK_SECONDS
-        self._apply_sync_results(parts, results)
+        with self._gathering:
+            self._apply_sync_results(parts, results)
         self._metrics.sync_seconds.observe(seconds)
         self._metrics.syncs += 1
         self.on_synced(seconds)

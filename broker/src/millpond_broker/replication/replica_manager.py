@@ -163,7 +163,15 @@ class ReplicaManager:
 
         # The parts that work on logs in other threads.
         journal = Journal(files, directory, has_threads=group_commit.has_threads)
-        self.syncer = Syncer(group_commit, journal, syncs, clock, metrics, failed=self._log_failed)
+        self.syncer = Syncer(
+            group_commit,
+            journal,
+            syncs,
+            clock,
+            metrics,
+            failed=self._log_failed,
+            gathering=self._leaders.gathering,
+        )
         self.background_writer = BackgroundWriter(disk, self.syncer, self._log_failed)
         self.cold_reads = ColdReads(disk, clock)
         self.cleaner = Cleaner(

@@ -687,7 +687,7 @@ class Log:
         try:
             if self._unsynced is not None:
                 if self.options.postpones_files and len(self._unsynced) + written <= JOURNALED_BYTES_MAX:
-                    self._unsynced = b"".join((self._unsynced, *buffers))
+                    self._unsynced += b"".join(buffers)
                 else:
                     self._unsynced = None
             for header in headers:

@@ -35,9 +35,13 @@ class PushedBatches(NamedTuple):
     size_bytes: int
     has_gaps: bool
     """Whether offsets are missing between the batches because compaction removed them."""
+    as_pushed: tuple[int, bytes | memoryview] | None = None
+    """If all of the leader's frames record the same durable end: that end, and the batches with frames."""
 
     def framed(self, durable_end: int) -> list[Buffer]:
         """Return the bytes to write: each batch with a frame that records this replica's durable end."""
+        if self.as_pushed is not None and self.as_pushed[0] == durable_end:
+            return [self.as_pushed[1]]  # a follower that keeps up would make the same frames
         buffers: list[Buffer] = []
         for index, view in enumerate(self.views):
             buffers += (pack_frame(view, durable_end, self.headers[index].base_offset), view)
@@ -50,33 +54,37 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
     Raises CorruptBatch unless the data consist of whole, valid batches in order; UnsupportedFormat for a
     valid batch of a later version.
     """
-    remaining = memoryview(data)
+    whole = memoryview(data)
     headers: list[BatchHeader] = []
     views: list[memoryview] = []
-    size_bytes = next_offset = epoch = 0
+    durable_ends = set()
+    at = next_offset = epoch = 0
     has_gaps = False
-    while remaining:
+    while at < len(data):
         # The frame protects the first bytes of the header, including the length; the checksum of the batch
         # protects the others.
-        check_frame(remaining, 0)
-        header = parse_header(remaining, FRAME_BYTES)
-        stored_bytes = UNCOUNTED_BYTES + header.batch_length
-        view = remaining[FRAME_BYTES:stored_bytes]
-        remaining = remaining[stored_bytes:]
+        _, behind = check_frame(data, at)
+        header = parse_header(data, at + FRAME_BYTES)
+        base_offset = header.base_offset
+        end = at + UNCOUNTED_BYTES + header.batch_length
+        view = whole[at + FRAME_BYTES : end]
         _check_batch(header, view)
-        if header.base_offset < next_offset or header.leader_epoch < epoch:
-            where = f"{header.base_offset} of epoch {header.leader_epoch}"
+        if base_offset < next_offset or header.leader_epoch < epoch:
+            where = f"{base_offset} of epoch {header.leader_epoch}"
             raise CorruptBatch(reason=f"offset {where} after {next_offset} of epoch {epoch} in a push")
-        has_gaps |= bool(headers) and header.base_offset > next_offset
+        if headers and base_offset > next_offset:
+            has_gaps = True
         headers.append(header)
         views.append(view)
-        next_offset = header.base_offset + header.last_offset_delta + 1
+        durable_ends.add(base_offset - behind)
+        next_offset = base_offset + header.last_offset_delta + 1
         epoch = header.leader_epoch
-        size_bytes += stored_bytes
+        at = end
     if not headers:
         raise CorruptBatch(reason="a push without a batch")
     bounds = new_batches((headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch))
-    return tuple.__new__(PushedBatches, (bounds, tuple(headers), tuple(views), size_bytes, has_gaps))
+    as_pushed = (durable_ends.pop(), data) if len(durable_ends) == 1 else None
+    return tuple.__new__(PushedBatches, (bounds, tuple(headers), tuple(views), at, has_gaps, as_pushed))
 
 
 def beginning_at(framed: bytes, offset: int) -> bytes:

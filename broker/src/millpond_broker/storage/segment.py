@@ -298,6 +298,8 @@ class Segment:
         OSError.
         """
         file = self.open_file or self.open()
+        if len(buffers) <= BUFFERS_PER_WRITE_MAX:
+            return file.write_at(self.size_bytes, buffers)
         written = 0
         while True:
             chunk = buffers[:BUFFERS_PER_WRITE_MAX]

@@ -6,40 +6,28 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReplicationMessage(_message.Message):
-    __slots__ = ("hello", "stated", "acknowledged", "taken", "acknowledgements", "credits", "serving", "diverging", "out_of_range", "fenced", "unknown_epoch", "pushed", "pushes")
+    __slots__ = ("hello", "stated", "acknowledged", "taken", "serving", "diverging", "out_of_range", "fenced", "unknown_epoch", "pushed")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     STATED_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
-    ACKNOWLEDGEMENTS_FIELD_NUMBER: _ClassVar[int]
-    CREDITS_FIELD_NUMBER: _ClassVar[int]
     SERVING_FIELD_NUMBER: _ClassVar[int]
     DIVERGING_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_RANGE_FIELD_NUMBER: _ClassVar[int]
     FENCED_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_EPOCH_FIELD_NUMBER: _ClassVar[int]
     PUSHED_FIELD_NUMBER: _ClassVar[int]
-    PUSHES_FIELD_NUMBER: _ClassVar[int]
     hello: ReplicaHello
     stated: ReplicaStatement
     acknowledged: ReplicaAcknowledgement
     taken: ReplicaTaken
-    acknowledgements: ReplicaRows
-    credits: ReplicaRows
     serving: ReplicaServing
     diverging: ReplicaDiverging
     out_of_range: ReplicaOutOfRange
     fenced: ReplicaFenced
     unknown_epoch: ReplicaUnknownEpoch
     pushed: ReplicaPush
-    pushes: ReplicaRows
-    def __init__(self, hello: _Optional[_Union[ReplicaHello, _Mapping]] = ..., stated: _Optional[_Union[ReplicaStatement, _Mapping]] = ..., acknowledged: _Optional[_Union[ReplicaAcknowledgement, _Mapping]] = ..., taken: _Optional[_Union[ReplicaTaken, _Mapping]] = ..., acknowledgements: _Optional[_Union[ReplicaRows, _Mapping]] = ..., credits: _Optional[_Union[ReplicaRows, _Mapping]] = ..., serving: _Optional[_Union[ReplicaServing, _Mapping]] = ..., diverging: _Optional[_Union[ReplicaDiverging, _Mapping]] = ..., out_of_range: _Optional[_Union[ReplicaOutOfRange, _Mapping]] = ..., fenced: _Optional[_Union[ReplicaFenced, _Mapping]] = ..., unknown_epoch: _Optional[_Union[ReplicaUnknownEpoch, _Mapping]] = ..., pushed: _Optional[_Union[ReplicaPush, _Mapping]] = ..., pushes: _Optional[_Union[ReplicaRows, _Mapping]] = ...) -> None: ...
-
-class ReplicaRows(_message.Message):
-    __slots__ = ("rows",)
-    ROWS_FIELD_NUMBER: _ClassVar[int]
-    rows: bytes
-    def __init__(self, rows: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[ReplicaHello, _Mapping]] = ..., stated: _Optional[_Union[ReplicaStatement, _Mapping]] = ..., acknowledged: _Optional[_Union[ReplicaAcknowledgement, _Mapping]] = ..., taken: _Optional[_Union[ReplicaTaken, _Mapping]] = ..., serving: _Optional[_Union[ReplicaServing, _Mapping]] = ..., diverging: _Optional[_Union[ReplicaDiverging, _Mapping]] = ..., out_of_range: _Optional[_Union[ReplicaOutOfRange, _Mapping]] = ..., fenced: _Optional[_Union[ReplicaFenced, _Mapping]] = ..., unknown_epoch: _Optional[_Union[ReplicaUnknownEpoch, _Mapping]] = ..., pushed: _Optional[_Union[ReplicaPush, _Mapping]] = ...) -> None: ...
 
 class ReplicaHello(_message.Message):
     __slots__ = ("broker_id", "broker_epoch", "number")

@@ -8,7 +8,8 @@ import pytest
 
 from millpond.wire.batch import Producer
 from millpond.wire.errors import CorruptBatch, StorageFailed, StorageFull, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.frame import FRAME_BYTES, pack_frame
+from millpond.wire.header import HEADER_BYTES
 from millpond_broker.core.replication.messages import Batches, Position
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push, parse_restored
@@ -70,6 +71,23 @@ def test_the_bytes_of_a_push_stay_one_object() -> None:
     data = leaders_push(1, 1, 1)
     assert all(view.obj is data for view in parse_push(data).views)
     assert not parse_push(data).has_gaps
+
+
+@pytest.mark.parametrize("leaders_ends", [(3, 3), (5, 5), (3, 6)])
+@pytest.mark.parametrize("durable_end", [0, 3, 5])
+def test_a_follower_never_stores_the_durable_end_of_its_leader(leaders_ends, durable_end) -> None:
+    one = batch(b"value")
+
+    def framed(ends):
+        stored = {
+            at: one.header._replace(base_offset=at, leader_epoch=1).pack() + one.data[HEADER_BYTES:]
+            for at in (5, 6)
+        }
+        return b"".join(
+            pack_frame(stored[at], end, at) + stored[at] for at, end in zip(stored, ends, strict=True)
+        )
+
+    assert b"".join(parse_push(framed(leaders_ends)).framed(durable_end)) == framed([durable_end] * 2)
 
 
 @pytest.mark.simulated

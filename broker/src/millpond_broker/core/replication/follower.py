@@ -418,9 +418,7 @@ class Follower:
     def _report_progress(self, position: Position) -> FollowerEffects:
         """Update the high watermark (rule 7), and acknowledge progress."""
         high_watermark = self._leaders_high_watermark
-        if high_watermark is None:
-            high_watermark = self.high_watermark
-        self._move_to(position, high_watermark)
+        self._move_to(position, self.high_watermark if high_watermark is None else high_watermark)
         if self.state is not FollowerState.FOLLOWING:
             return NO_EFFECTS
         acknowledgement = self._next_acknowledgement()

@@ -253,45 +253,43 @@ class Producers:
         """Record a batch that is in the log: the gap before it, its transaction, and its producer's
         sequence.
         """
+        base_offset, _, _, _, _, attributes, delta, _, max_ms, producer_id, epoch, first, count = header
         if self._end is None:
-            self.keys.lacks_below = header.base_offset
-        elif header.base_offset > self._end:
-            self._gap_end = header.base_offset
-            self.note_gap(self._end, header.base_offset)
-        self._end = header.base_offset + header.last_offset_delta + 1
+            self.keys.lacks_below = base_offset
+        elif base_offset > self._end:
+            self._gap_end = base_offset
+            self.note_gap(self._end, base_offset)
+        self._end = base_offset + delta + 1
         if self.keys.lacks_below:  # noqa: SIM102 - one thought to a line
             # The window of keys begins with the first batch that was seen. If keys are owed, the clock says
             # when.
             if self.keys.begins_ms is None and not self.keys.is_owed:
-                self.keys.begins_ms = header.max_timestamp
-        if header.max_timestamp > self._latest:
-            self._latest = header.max_timestamp
-        if header.producer_id == NO_PRODUCER_ID:
-            if not header.record_count:
+                self.keys.begins_ms = max_ms
+        if max_ms > self._latest:
+            self._latest = max_ms
+        if producer_id == NO_PRODUCER_ID:
+            if not count:
                 self._observe_empty(header)
             return
-        if header.attributes & Attributes.TRANSACTIONAL:
-            if header.attributes & Attributes.CONTROL:
+        if attributes & Attributes.TRANSACTIONAL:
+            if attributes & Attributes.CONTROL:
                 self._end_epoch(header)  # first, while the transaction counts as open
                 self.transactions.observe(header)
                 return
             self.transactions.observe(header)
-        last = (header.base_sequence + header.last_offset_delta) % _SEQUENCE_MODULUS
-        epoch = header.producer_epoch
-        if header.producer_id >= KEYED_ID_MIN:
+        last = (first + delta) % _SEQUENCE_MODULUS
+        if producer_id >= KEYED_ID_MIN:
             at_ms = self.keys.time_for(self._latest)
-            self.keys.add(
-                header.producer_id, KeyedBatch(epoch, header.base_sequence, last, header.base_offset, at_ms)
-            )
+            self.keys.add(producer_id, KeyedBatch(epoch, first, last, base_offset, at_ms))
             return
-        seen = tuple.__new__(SeenBatch, (header.base_sequence, last, header.base_offset, self._latest))
-        before = self._states.pop(header.producer_id, None)
+        seen = tuple.__new__(SeenBatch, (first, last, base_offset, self._latest))
+        before = self._states.pop(producer_id, None)
         if before is None or before.epoch != epoch:
             state = ProducerState(epoch, (seen,))
         else:
             state = ProducerState(epoch, (*before.batches, seen))
             state.before_marker = before.before_marker
-        self._states[header.producer_id] = state
+        self._states[producer_id] = state
         if len(self._states) > PRODUCERS_MAX:
             self._evict_longest_silent()
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import hmac
 import struct
 from collections.abc import Sequence
+from hashlib import sha256
 from typing import Final
 
 from millpond_broker.rpc.peers.frames import MESSAGE_BYTES_MAX, PIECE_MAC_BYTES, PeerEnvelope
@@ -25,6 +26,7 @@ SMALL_BYTES_MAX: Final = 64 << 10
 GMAC_BYTES_MIN: Final = 2048
 """A frame is large if its MAC covers this much."""
 
+_BLOCK_BYTES: Final = sha256().block_size
 _NUMBER: Final = struct.Struct(">Q")
 _LENGTHS: Final = struct.Struct(">II")
 _ENVELOPES_AT: Final = PIECE_MAC_BYTES + _NUMBER.size
@@ -39,18 +41,21 @@ class Direction:
         # A broker loads this module with `cryptography` hidden, so that PySyncObj does not load all of that.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - see above
 
-        # Each frame's MAC begins as a copy of this one. `hmac.digest` would prepare the key each time, and
-        # release the GIL, which can take many times as long.
-        self._new_mac = hmac.new(key, digestmod="sha256").copy
+        # HMAC from its two hashes with the key already in them (RFC 2104, section 4). Copying an `hmac`
+        # object takes twice as long. `hmac.digest` releases the GIL, which can take many times as long.
+        block = (key if len(key) <= _BLOCK_BYTES else sha256(key).digest()).ljust(_BLOCK_BYTES, b"\0")
+        self._new_inner = sha256(bytes(byte ^ 0x36 for byte in block)).copy
+        self._new_outer = sha256(bytes(byte ^ 0x5C for byte in block)).copy
         self._gmac = AESGCM(hmac.digest(key, b"GMAC", "sha256")) if has_gmac else None
         self._number = 0
 
     def _mac_of(self, data: bytes | memoryview) -> bytes:
         if self._gmac is not None and len(data) >= GMAC_BYTES_MIN:
             return self._gmac.encrypt(self._number.to_bytes(12), b"", data)
-        mac = self._new_mac()
-        mac.update(data)
-        return mac.digest()[:PIECE_MAC_BYTES]
+        inner, outer = self._new_inner(), self._new_outer()
+        inner.update(data)
+        outer.update(inner.digest())
+        return outer.digest()[:PIECE_MAC_BYTES]
 
     def pack(self, envelopes: Sequence[PeerEnvelope]) -> list[bytes]:
         """Return the parts of the next frame, with these envelopes."""

@@ -1,7 +1,7 @@
 """Converts replication messages to the envelopes of a peer stream and back. `KINDS` has both directions
-for each kind of message.
+for each protobuf message. Messages for many partitions go to `replication_rows`.
 
-The batches of a push are sent as the body of the envelope and not in the message, which saves a copy.
+The batches of a push are sent as the body of the envelope and not in the message, which saves copying them.
 `stream.py` chooses this codec for replication streams.
 """
 
@@ -27,20 +27,18 @@ from millpond_broker.core.replication.messages import (
 )
 from millpond_broker.peers.replication_messages import (
     Acknowledged,
-    Acknowledgements,
     Answered,
     CreditReturned,
-    Credits,
     FromFollower,
     FromLeader,
     Hello,
     PositionReported,
     Pushed,
-    Pushes,
+    Rows,
 )
-from millpond_broker.rpc.peers import replication_rows as packed
 from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
+from millpond_broker.rpc.peers.replication_rows import LAYOUTS, pack_rows, unpack_rows
 from millpond_broker.v1 import replication_pb2 as pb
 
 
@@ -49,9 +47,9 @@ class Kind:
     """The encoding of one kind of message: its field in the oneof, and both conversions."""
 
     field: str
-    encode: Callable[[Any, Any], bytes | None]
-    """Fills that field of the protobuf message from the message. Returns the body, if the kind has one."""
-    decode: Callable[..., FromFollower | FromLeader]
+    encode: Callable[[Any, Any], None]
+    """Takes the message and that field of the protobuf message, and fills the field."""
+    decode: Callable[[Any], FromFollower | FromLeader]
 
 
 def _copied(build: Callable[[Any], Message]) -> Callable[[Any, Message], None]:
@@ -131,7 +129,7 @@ def _wrap_answer(s: pb.ReplicaSession, answer: Answer) -> Answered:
     return Answered(_checked_topic_id(s.topic_id), s.partition, answer)
 
 
-def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> bytes:
+def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> None:
     p = m.push
     s = into.session
     s.topic_id = m.topic_id
@@ -147,20 +145,6 @@ def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> bytes:
         into.cleaned_to = p.cleaned_to
     if p.compacted_to is not None:
         into.compacted_to = p.compacted_to
-    return m.data
-
-
-def _encode_pushes(m: Pushes, into: pb.ReplicaRows) -> bytes:
-    into.rows, body = packed.pack_pushes(m)
-    return body
-
-
-def _encode_acknowledgements(m: Acknowledgements, into: pb.ReplicaRows) -> None:
-    into.rows = packed.pack_acknowledgements(m)
-
-
-def _encode_credits(m: Credits, into: pb.ReplicaRows) -> None:
-    into.rows = packed.pack_credits(m)
 
 
 def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
@@ -197,11 +181,6 @@ KINDS: Final[dict[type, Kind]] = {
         lambda m: CreditReturned(_checked_topic_id(m.topic_id), m.partition, m.size_bytes),
     ),
     Pushed: Kind("pushed", _encode_pushed, _decode_pushed),
-    Pushes: Kind("pushes", _encode_pushes, lambda m, body=b"": packed.unpack_pushes(m.rows, body)),
-    Acknowledgements: Kind(
-        "acknowledgements", _encode_acknowledgements, lambda m: packed.unpack_acknowledgements(m.rows)
-    ),
-    Credits: Kind("credits", _encode_credits, lambda m: packed.unpack_credits(m.rows)),
     # An `Answered` is encoded by the type of its answer.
     Serving: Kind(
         "serving",
@@ -288,14 +267,18 @@ _BY_FIELD: Final = {kind.field: kind for kind in KINDS.values()}
 
 def encode(message: FromFollower | FromLeader) -> PeerEnvelope:
     """Encode a message. Raises if a number does not fit its field, which is a bug."""
+    if isinstance(message, Rows):
+        return pack_rows(message)
     kind = KINDS[type(message.answer) if type(message) is Answered else type(message)]
     head = pb.ReplicationMessage()
-    body = kind.encode(message, getattr(head, kind.field))
-    return head.SerializeToString(), body or b""
+    kind.encode(message, getattr(head, kind.field))
+    return head.SerializeToString(), message.data if type(message) is Pushed else b""
 
 
 def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
     """Decode a message. Raises LinkRefused."""
+    if head[:1] in LAYOUTS:
+        return unpack_rows(head, body)
     try:
         message = pb.ReplicationMessage.FromString(head)
     except DecodeError:
@@ -303,8 +286,8 @@ def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
     field = message.WhichOneof("kind")
     if field is None:
         raise LinkRefused(Reason.MALFORMED, "a replication message of an unknown kind")
-    if field in ("pushes", "pushed"):
-        return _BY_FIELD[field].decode(getattr(message, field), body)
+    if field == "pushed":
+        return _decode_pushed(message.pushed, body)
     if body:
         raise LinkRefused(Reason.MALFORMED, f"{len(body)} bytes after a message without a body")
     return _BY_FIELD[field].decode(getattr(message, field))

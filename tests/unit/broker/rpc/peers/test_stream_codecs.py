@@ -186,7 +186,7 @@ def test_bytes_of_batches_are_not_copied_by_the_codec() -> None:
 
 def test_every_kind_of_message_has_a_row_and_every_field_of_the_wire_one_too() -> None:
     said = {*get_args(replication.FromFollower), *get_args(replication.FromLeader), *get_args(core.Answer)}
-    assert set(replication_codec.KINDS) == said - {replication.Answered}
+    assert set(replication_codec.KINDS) == said - {replication.Answered, *get_args(replication.Rows)}
     fields = replication_pb2.ReplicationMessage.DESCRIPTOR.oneofs_by_name["kind"].fields
     assert {row.field for row in replication_codec.KINDS.values()} == {field.name for field in fields}
 
@@ -273,8 +273,7 @@ def test_a_control_message_that_says_nothing_of_use_is_refused(head: bytes, body
 def test_rows_that_do_not_match_their_sizes_are_rejected() -> None:
     pushes = replication.Pushes([(bytes(16), 0, core.Push(1, 1, 0, 0, 0), b"batch")])
     head, body = replication_codec.encode(pushes)
-    partial_row = replication_pb2.ReplicationMessage(acknowledgements={"rows": b"short"}).SerializeToString()
-    for envelope in ((head, body[:-1]), (head, body + b"?"), (partial_row, b"")):
+    for envelope in ((head, body[:-1]), (head, body + b"?"), (head[:-1], body)):
         with pytest.raises(LinkRefused):
             replication_codec.decode(*envelope)
 
