@@ -379,19 +379,27 @@ class BoundTopic(Generic[K, V]):
         """
         if self._thread.forked:  # in a forked child, the lock may never be released
             self._thread.check()
+        try:
+            with self._lock:
+                return self._append((value, key, headers, timestamp), partition, None)
+        except NoRoomError:
+            raise BufferFull(buffer_bytes=self._inner.accumulator.options.buffer_bytes) from None
+
+    def _append(
+        self, record: tuple[Any, Any, Any, Any], partition: Where | None, granted_bytes: int | None
+    ) -> Delivery:
+        """Call `TopicIntake._append` under the lock. After an interrupt, restore the buffer's accounting."""
         inner = self._inner
+        value, key, headers, timestamp = record
         delivery: Delivery = _BlankDelivery()
         delivery._shared = self._shared  # noqa: SLF001 - made in this module
-        with self._lock:
-            try:
-                return inner._append(delivery, value, key, headers, partition, timestamp, None)  # noqa: SLF001 - its asyncio counterpart
-            except NoRoomError:
-                raise BufferFull(buffer_bytes=inner.accumulator.options.buffer_bytes) from None
-            except _REJECTIONS:
-                raise
-            except BaseException:  # raised by a signal handler, at any step
-                self._repair_accounting(inner.accumulator.recount)
-                raise
+        try:
+            return inner._append(delivery, value, key, headers, partition, timestamp, granted_bytes)  # noqa: SLF001 - its asyncio counterpart
+        except _REJECTIONS:
+            raise
+        except BaseException:  # raised by a signal handler, at any step
+            self._repair_accounting(inner.accumulator.recount)
+            raise
 
     def _repair_accounting(self, restore: Callable[[], None]) -> None:
         """Restore the buffer's accounting after an interrupt. If this is interrupted too, start again, and
@@ -441,22 +449,12 @@ class BoundTopic(Generic[K, V]):
 
     def _enqueue(self, record: Record, partition: Where | None, timeout: float, began: float) -> Delivery:
         """Add a record to the buffer. If there is no room, wait for it behind the earlier waiters."""
-        inner = self._inner
-        value, key, headers, timestamp = record
-        delivery: Delivery = _BlankDelivery()
-        delivery._shared = self._shared  # noqa: SLF001 - made in this module
         # The `try` is outside of the `with`: after an interrupt at the end of an `except`, Python 3.12 would
         # not release the lock.
         try:
             with self._lock:
-                try:
-                    if not inner.accumulator.crowded:
-                        return inner._append(delivery, value, key, headers, partition, timestamp, 0)  # noqa: SLF001 - its asyncio counterpart
-                except _REJECTIONS:
-                    raise
-                except BaseException:  # raised by a signal handler, at any step
-                    self._repair_accounting(inner.accumulator.recount)
-                    raise
+                if not self._inner.accumulator.crowded:
+                    return self._append(record, partition, 0)
         except NoRoomError:
             pass
         return self._add_with_room(record, partition, timeout, began)
