@@ -37,6 +37,9 @@ from millpond_broker.storage.side_by_side import SideBySide
 
 FILE_BYTES: Final = 16 << 20
 """A file of this size is due to be written back. That costs one sync for each log."""
+DUE_BYTES_MIN: Final = 4 << 20
+DUE_BYTES_PER_LOG: Final = 64 << 10
+"""A file with few logs is due earlier, at the larger of these sizes, because it is read into memory."""
 FILES_MAX: Final = 2
 """One file is written back while the other takes records. If the second is full too, logs sync their own
 files.
@@ -151,7 +154,8 @@ class Journal:
     @property
     def is_full(self) -> bool:
         """Whether a file should be written back now."""
-        return self._size_bytes >= FILE_BYTES or self._latest - self._written_back >= FILES_MAX
+        due_bytes = min(FILE_BYTES, max(DUE_BYTES_MIN, DUE_BYTES_PER_LOG * len(self._in_file)))
+        return self._size_bytes >= due_bytes or self._latest - self._written_back >= FILES_MAX
 
     def holds(self, log: Path) -> bool:
         """Whether the journal may have copies of the log in this directory."""
