@@ -142,6 +142,15 @@ def test_a_start_without_room_keeps_the_journal_until_there_is_some():
     assert [log.log_end for log in started.open().logs] == [2] * 3
 
 
+@pytest.mark.parametrize(("bytes_per_log", "is_due"), [(1, True), (10_000, False)])
+def test_a_file_is_due_early_once_it_is_large_for_its_number_of_logs(monkeypatch, bytes_per_log, is_due):
+    monkeypatch.setattr(journal_module, "DUE_BYTES_MIN", 1)
+    monkeypatch.setattr(journal_module, "DUE_BYTES_PER_LOG", bytes_per_log)
+    broker = Broker(disk()).open()
+    broker.write()
+    assert (broker.journal.is_full, broker.journal.has_room) == (is_due, True)
+
+
 def test_beyond_its_bounds_logs_sync_their_own_files(monkeypatch):
     monkeypatch.setattr(journal_module, "FILE_BYTES", 1)
     broker = Broker(disk()).open()
