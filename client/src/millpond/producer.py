@@ -150,7 +150,8 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         _check_at_least("buffer_bytes", buffer_bytes, 1)
         if linger is not None and not 0 <= linger < delivery_timeout:
             raise InvalidConfig(
-                key="linger", reason=f"must be at least 0 and less than delivery_timeout, not {linger}"
+                key="linger",
+                reason=f"must be seconds, at least 0 and less than delivery_timeout, not {linger}",
             )
         if not delivery_timeout > 0:
             reason = f"must be greater than 0, not {delivery_timeout}"

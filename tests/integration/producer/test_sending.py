@@ -111,6 +111,8 @@ async def test_send_many_takes_columns_and_returns_columns(
         result = await producer.send_many(topic, values, keys=keys, timestamps=range(NOW_MS, NOW_MS + 10_000))
         assert len(result) == 10_000
         assert result.timestamps == list(range(NOW_MS, NOW_MS + 10_000))
+        with pytest.raises(TypeError, match="headers for each record"):
+            await producer.send_many(topic, [b"value"], headers={"source": b"web"})
         empty = await producer.send_many(topic, [])
         assert (empty.offsets, empty.partitions) == ([], [])
         assert producer.unsettled_bytes == 0

@@ -23,6 +23,7 @@ from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.fast_path import FastSend, fast_send
+from millpond._transport.producer.send_many import header_column_of
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
 from millpond._transport.socket_pool import WAIT_SECONDS
@@ -551,7 +552,7 @@ class BoundTopic(Generic[K, V]):
             self._inner.send_many,
             list(values),
             keys=None if keys is None else list(keys),
-            headers=None if headers is None else list(headers),
+            headers=header_column_of(headers),
             timestamps=timestamps
             if timestamps is None or isinstance(timestamps, int | datetime)
             else list(timestamps),

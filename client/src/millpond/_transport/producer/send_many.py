@@ -48,6 +48,13 @@ ColumnOf = Callable[[list[Any], Literal["key", "value"], list[Headers] | None], 
 """Serializes a column of keys or values, given the headers of its records."""
 
 
+def header_column_of(headers: Iterable[Any] | None) -> list[Headers] | None:
+    """Check and copy the headers of each record. Raises TypeError."""
+    if isinstance(headers, dict | Headers) and headers:
+        raise TypeError("send_many takes headers for each record: pass headers=[headers] * len(values)")
+    return None if headers is None else [headers_of(item) for item in headers]
+
+
 def columns_of(
     values: Iterable[Any],
     keys: Iterable[Any] | None,
@@ -59,7 +66,7 @@ def columns_of(
 ) -> Columns:
     """Serialize and check a user's columns. Raises TypeError, and ValueError for unequal lengths."""
     value_column = list(values)
-    header_column = None if headers is None else [headers_of(item) for item in headers]
+    header_column = header_column_of(headers)
     times: Sequence[int] | int = -1  # none given: each batch gets the time at which it is queued
     if isinstance(timestamps, int | datetime):
         times = milliseconds(timestamps)

@@ -390,7 +390,11 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         if isinstance(item, bytes | bytearray | memoryview):
             return bytes(item)
         kind = type(item).__name__
-        hint = "such as str.encode" if isinstance(item, str) else "a function that returns bytes"
+        hint = (
+            "such as str.encode"
+            if isinstance(item, str)
+            else "a model class or a function that returns bytes"
+        )
         raise TypeError(
             f"{field} must be bytes, not {kind}; or create the producer with {field}_serializer= ({hint})"
         )
