@@ -44,7 +44,7 @@ from millpond_broker.observe.logs import configure, event
 from millpond_broker.observe.loop_lag import measure_loop_lag
 from millpond_broker.observe.metrics import BrokerMetrics, render
 from millpond_broker.options import BrokerOptions
-from millpond_broker.platforms import boot_id, can_signal_end, raise_descriptor_limit
+from millpond_broker.platforms import boot_id, can_signal_end, raise_descriptor_limit, share_thread_heaps
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.replication.group_sync import SYNC_THREADS
 from millpond_broker.replication.scrubber import ScrubOptions
@@ -111,6 +111,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     alone = Alone(say, arguments.lose_records, arguments.dry_run) if arguments.alone else None
     raise_descriptor_limit()
     keep_freed_memory()
+    share_thread_heaps()
     try:
         config = load(arguments.config, os.environ, {})
         configure()

@@ -139,6 +139,19 @@ def private_file(content: bytes) -> Iterator[str]:
             yield named.name
 
 
+_ARENA_MAX_OPTION: Final = -8
+_ARENAS: Final = 2
+
+
+def share_thread_heaps() -> None:
+    """Limit glibc's arenas, unless MALLOC_ARENA_MAX does. Otherwise each disk thread keeps the megabytes that
+    it once needed to write the journal back. Python's threads rarely allocate concurrently.
+    """
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None and "MALLOC_ARENA_MAX" not in os.environ:
+        mallopt(_ARENA_MAX_OPTION, _ARENAS)
+
+
 _statx: Final = getattr(ctypes.CDLL(None), "statx", None)
 _STATX: Final = struct.Struct("=32xQ96xII112x")  # inode, major and minor number of the device
 _STATX_ANSWER: Final = ctypes.c_char * _STATX.size
