@@ -274,7 +274,8 @@ def _warm_up(contender: Contender, work: Work, plan: Plan) -> list[float]:
         work = WORKS["steady-12"]  # the same load, without a search in each round
     results: list[float] = []
     deadline = time.monotonic() + plan.warm_seconds
-    while not is_warm([work.speed(each) for each in results]):
+    earliest_end = deadline - plan.warm_seconds / 2  # noise can hide a slow improvement for several rounds
+    while time.monotonic() < earliest_end or not is_warm([work.speed(each) for each in results]):
         if time.monotonic() >= deadline:
             print(f"NOT WARM: {contender.name} may still improve at {work.title}", flush=True)
             break
