@@ -386,7 +386,7 @@ class StreamToFollower:
         partition = self._find(key)
         if partition is None or key not in self._sessions:
             return None
-        if bytes_max > PUSH_BYTES_MAX:
+        if bytes_max > PUSH_BYTES_MAX:  # noqa: PLR1730 - saves a call
             bytes_max = PUSH_BYTES_MAX
         if self._throttles and (own := self._throttles.get(key)) and own.left_bytes > 0:
             bytes_max = min(bytes_max, own.bytes_per_second)  # or a small partition would pass in one push

@@ -528,7 +528,7 @@ class Log:
             self.check_writable()
         # The offsets of records that were lost at the end of the log are not assigned again.
         base_offset = self._checkpoint.current.next_offset_min
-        if base_offset < self.log_end:
+        if base_offset < self.log_end:  # noqa: PLR1730 - saves a call
             base_offset = self.log_end
         offset = base_offset
         headers: list[BatchHeader] = []
@@ -588,7 +588,7 @@ class Log:
         if next_offset - self.log_end > RELATIVE_OFFSET_MAX:
             raise UnsupportedFormat(what=f"offsets from {self.log_end} to {next_offset} in one segment")
         has_gaps = pushed.has_gaps or base_offset > self.log_end
-        if self._append_after < self._copy_after:
+        if self._append_after < self._copy_after:  # noqa: PLR1730 - saves a call
             self._append_after = self._copy_after
         self._before_append(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
         self._write_batches(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)

@@ -408,7 +408,7 @@ class Follower:
 
     def _note_leaders_offsets(self, high_watermark: int, log_start: int) -> None:
         self._leaders_high_watermark = high_watermark
-        if self._leaders_log_start < log_start:
+        if self._leaders_log_start < log_start:  # noqa: PLR1730 - saves a call
             self._leaders_log_start = log_start
 
     def _on_leaders_offsets(self, high_watermark: int, log_start: int) -> FollowerEffects:

@@ -289,9 +289,9 @@ class Followers:
             follower.close()  # it acknowledges more than was sent, so it must report its position again
             return
         end = durable_end if self._waits_for_sync else log_end
-        if follower.end < end:
+        if follower.end < end:  # noqa: PLR1730 - saves a call
             follower.end = end
-        if follower.log_start < log_start:
+        if follower.log_start < log_start:  # noqa: PLR1730 - saves a call
             follower.log_start = log_start
         if follower.answered_roll_call < roll_call <= follower.told_roll_call:
             follower.answered_roll_call = roll_call

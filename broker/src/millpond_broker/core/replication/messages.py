@@ -12,9 +12,8 @@ each, and `rpc/peers/replication_codec.py` encodes them.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
-
-from millpond.wire.tuples import constructor
 
 
 class Position(NamedTuple):
@@ -183,7 +182,8 @@ class Acknowledgement(NamedTuple):
     """The roll call that this answers, or 0 (rule 49)."""
 
 
-new_position: Final = constructor(Position)
-new_push: Final = constructor(Push)
-new_batches: Final = constructor(Batches)
-new_acknowledgement: Final = constructor(Acknowledgement)
+# These take a tuple of all fields, and are twice as fast as calling the class.
+new_position: Final[partial[Position]] = partial(tuple.__new__, Position)
+new_push: Final[partial[Push]] = partial(tuple.__new__, Push)
+new_batches: Final[partial[Batches]] = partial(tuple.__new__, Batches)
+new_acknowledgement: Final[partial[Acknowledgement]] = partial(tuple.__new__, Acknowledgement)

@@ -265,7 +265,7 @@ class Producers:
             # when.
             if self.keys.begins_ms is None and not self.keys.is_owed:
                 self.keys.begins_ms = max_ms
-        if max_ms > self._latest:
+        if max_ms > self._latest:  # noqa: PLR1730 - saves a call
             self._latest = max_ms
         if producer_id == NO_PRODUCER_ID:
             if not count:

@@ -690,7 +690,7 @@ class TopicIntake:
         elif self.accumulator.has_choice:
             # A batch is as patient as its most patient record, so one record with a key pins it.
             batch.filled_at = queue.filled_at = self.accumulator.last_number
-            if patience_s > batch.patience_s:
+            if patience_s > batch.patience_s:  # noqa: PLR1730 - saves a call
                 batch.patience_s = patience_s
         return batch
 
