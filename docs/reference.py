@@ -279,6 +279,7 @@ PAGES: Final = (
         (
             Part("embedded.opening.open", "embedded"),
             Part("embedded.queue.Queue", "queue"),
+            Part("embedded._consumer.Consumer", "consumer"),
             Part("embedded.producing.producer", "embedded"),
             Part("embedded.producing.Producer", "producer"),
             Part("embedded.worker.Worker", "worker", shows=("run", "poll", "finished", "close")),

@@ -29,6 +29,7 @@ from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.options import (
     check_choice,
     check_limits,
+    checked_max_records,
     checked_start,
     checked_stop,
     subscription_of,
@@ -412,19 +413,26 @@ class Consumer(Openable, Generic[K, V]):
         self._collected = None
         return records
 
-    async def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
-        """Return up to `max_records` records: those that are ready, or the first ones within `timeout`
-        seconds.
+    async def poll(
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, *, min_records: int = 1
+    ) -> list[Record[K, V]]:
+        """Wait up to `timeout` seconds for `min_records` records, and return those that are ready.
 
-        The list is empty after the timeout, and at once if `finished`. None means the client's own timeout.
+        max_records: the most records to return; by default 500, or `min_records` if that is more.
+        timeout: None means the client's own timeout.
+        min_records: the list is shorter after the timeout, at `stop`, and next to an error or a gap. While
+            the call waits, none of its records is committed, and cancelling it loses none. They do not count
+            towards `buffer_bytes`.
+
+        The list is empty if no record arrives in time, and immediately if `finished`.
         """
         self._check()
-        # A float is refused because Kafka's `poll` takes seconds as its first argument.
-        if max_records < 1 or isinstance(max_records, float):
-            raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
+        max_records = checked_max_records(max_records, min_records)
         deadline = self._connection.deadline(timeout)
         reader = self._record_reader
         self._unload_later_batches()
+        if min_records > 1 and not await self._wait_for_records(min_records, deadline):
+            return []
         polled: list[Record[K, V]] = []
         while len(polled) < max_records:
             if reader.is_raw or reader.at >= len(reader.records):
@@ -615,6 +623,25 @@ class Consumer(Openable, Generic[K, V]):
         if batch:
             self._since_yield += len(batch)
         return batch
+
+    async def _wait_for_records(self, records_min: int, deadline: Deadline) -> bool:
+        """Load the next batch once `records_min` records are ready, or at the deadline. False if none is.
+
+        The records stay in the reader meanwhile, so commits and rebalances treat them as unread.
+        """
+        reader = self._record_reader
+        missing = 0
+
+        def load_if_enough(now: float) -> bool:
+            nonlocal missing
+            missing = reader.read_ahead(records_min, missing, now)
+            is_at_stop = self._stop is not None and self._fetcher.finished
+            is_topic_gone = bool(self._missing or self._cut_short)
+            return (not missing or is_at_stop or is_topic_gone) and reader.load(now)
+
+        if await self._wait_for_result(load_if_enough, deadline, wait=True):
+            return True
+        return await self._wait_for_result(reader.load, deadline, wait=False)
 
     async def _wait_for_result(
         self, attempt: Callable[[float], T], deadline: Deadline | None, *, wait: bool

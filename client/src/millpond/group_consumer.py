@@ -619,23 +619,25 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         return await self._fetch_for_program(super()._next_batch, InHand.ALL)
 
     def poll(
-        self, max_records: int = 500, timeout: Duration | None = 1.0
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, *, min_records: int = 1
     ) -> Coroutine[Any, Any, list[Record[K, V]]]:
-        """Return up to `max_records` records: those that are ready, or the first within `timeout` seconds."""
+        """Poll as in `Consumer.poll`. The records of the previous call now count as finished."""
         if not self._is_asked:
             # Register the caller before the coroutine starts: `asyncio.wait_for` may run that in a task of
             # its own. That is why this method is not `async`.
             self._reading_task.asks()
         return self._fetch_for_program(
-            partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True
+            partial(self._poll, max_records, min_records, in_seconds(timeout)), InHand.ALL, is_claimed=True
         )
 
-    async def _poll(self, max_records: int, timeout: float | None) -> list[Record[K, V]]:
+    async def _poll(
+        self, max_records: int | None, min_records: int, timeout: float | None
+    ) -> list[Record[K, V]]:
         deadline = self._connection.deadline(timeout)
         while self._is_fenced():
             if not await self._wait(deadline):
                 return []
-        return await super().poll(max_records, self._connection.left_s(deadline))
+        return await super().poll(max_records, self._connection.left_s(deadline), min_records=min_records)
 
     async def _wait_for_result(
         self, attempt: Callable[[float], Any], deadline: Deadline | None, *, wait: bool

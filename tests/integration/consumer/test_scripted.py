@@ -484,3 +484,29 @@ async def test_the_end_includes_a_partition_that_the_client_has_not_heard_of(
     broker.append(2, b"in the new one")
     async with scripted.consumer("t", stop="end") as consumer:
         assert [record.value async for record in consumer] == [b"in the new one"]
+
+
+async def test_min_records_may_exceed_the_buffer_and_ends_at_the_stop(
+    broker: ScriptedBroker, scripted: Client
+) -> None:
+    for _ in range(7):
+        broker.append(0, *[bytes(1000)] * 100)
+    async with scripted.consumer("t", stop="end", buffer_bytes=1 << 17) as consumer, asyncio.timeout(20):
+        assert len(await consumer.poll(min_records=550, timeout=60)) == 550
+        await until(lambda: consumer._fetcher.buffer)
+        await consumer.seek("t", 0, offset=50)
+        assert [it.offset for it in await consumer.poll(min_records=600, timeout=60)] == [*range(50, 650)]
+        assert len(await consumer.poll(min_records=600, timeout=60)) == 50
+        assert consumer.finished
+
+
+async def test_a_bad_record_cuts_a_batch_short(broker: ScriptedBroker, scripted: Client) -> None:
+    broker.append(0, b"1", b"x", b"3")
+    async with scripted.consumer("t", value_deserializer=int) as consumer, asyncio.timeout(20):
+        for wrong in (0, 11):
+            with pytest.raises(ValueError, match="min_records"):
+                await consumer.poll(10, min_records=wrong)
+        assert [it.value for it in await consumer.poll(min_records=3, timeout=60)] == [1]
+        with pytest.raises(DeserializationError):
+            await consumer.poll(min_records=3, timeout=60)
+        assert (await anext(consumer)).value == 3

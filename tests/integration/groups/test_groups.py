@@ -520,3 +520,54 @@ async def test_a_cluster_without_consumer_groups_says_so() -> None:
                 await client.admin.list_groups()
     finally:
         await older.stop()
+
+
+async def read_ahead(consumer: GroupConsumer[Any, Any], records: int) -> None:
+    """Wait until a running poll has collected this many records."""
+    await until(lambda: sum(part.record_count for part in consumer._record_reader._parts) == records)
+
+
+async def test_a_poll_waits_for_min_records_and_commits_none_of_them(
+    broker: ScriptedCoordinator, scripted: Client
+) -> None:
+    broker.append(0, b"a", b"b")
+    async with member(scripted, commit_interval=0.01) as consumer:
+        await consumer.poll(1, timeout=60)
+        polling = asyncio.create_task(consumer.poll(min_records=3, timeout=60))
+        broker.append(1, b"c")
+        await read_ahead(consumer, 1)
+        await consumer.commit()
+        assert broker.committed() == BEGUN | {0: 1}
+        broker.append(1, b"d")
+        assert [record.value for record in await polling] == [b"b", b"c", b"d"]
+
+
+async def test_a_cancelled_poll_loses_nothing_and_a_timeout_returns_a_short_batch(
+    broker: ScriptedCoordinator, scripted: Client
+) -> None:
+    fill(broker)
+    async with member(scripted) as consumer:
+        polling = asyncio.create_task(consumer.poll(min_records=1000, timeout=60))
+        await read_ahead(consumer, 20)
+        polling.cancel()
+        await asyncio.wait([polling])
+        assert len(await consumer.poll(min_records=1000, timeout=0.01)) == 20
+        assert await consumer.poll(min_records=1000, timeout=0) == []
+
+
+async def test_a_waiting_poll_hands_over_revoked_partitions_with_their_records(
+    broker: ScriptedCoordinator, scripted: Client
+) -> None:
+    fill(broker)
+    async with member(scripted) as first:
+        polling = asyncio.create_task(first.poll(min_records=21, timeout=60))
+        await read_ahead(first, 20)
+        async with member(scripted) as second:
+            moved = await second.poll(min_records=10, timeout=60)
+            fill(broker)
+            await read_ahead(first, 20)
+            fill(broker, 1)
+            kept = await polling
+    assert len(moved) == 10
+    assert len(kept) >= 21
+    assert not {record.partition for record in moved} & {record.partition for record in kept}

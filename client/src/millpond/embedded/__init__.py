@@ -19,6 +19,7 @@ from millpond.wire import errors as _errors
 if not _system.IS_POSIX:  # the broker's storage cannot even be imported there
     raise _errors.InvalidRequest(reason=_system.NEEDS_POSIX.format("the embedded queue"))
 
+from millpond.embedded._consumer import Consumer
 from millpond.embedded.lazy_table import LazyTable
 from millpond.embedded.opening import open  # noqa: A004 - users write embedded.open
 from millpond.embedded.producing import Producer, producer
@@ -29,6 +30,7 @@ from millpond.embedded.table import Table
 from millpond.embedded.worker import Worker
 
 __all__ = [
+    "Consumer",
     "GroupStats",
     "LazyTable",
     "PartitionStats",

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from typing import Final
 
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.options import checked_stop
 from millpond._core.consumer.record_batch import PackedBatch
 from millpond._core.consumer.subscription import Stop
+from millpond.embedded._consumer import Consumer, Polling
 from millpond.embedded._places import TOPIC
 from millpond.embedded._store import Store
 from millpond.embedded.partition import RawRecord
@@ -40,7 +41,7 @@ class Reader:
 
     def consume(
         self, group: str, partitions: Sequence[int] | None, timeout: Duration | None, stop: Stop | None
-    ) -> Iterator[RawRecord]:
+    ) -> Consumer:
         """Check the arguments and fix the positions now, and return an iterator that reads later."""
         check_group_name(group)
         numbers = list(range(len(self._store.data)) if partitions is None else partitions)
@@ -52,7 +53,8 @@ class Reader:
         positions = self._store.shield.run(self._start_offsets, group, numbers)
         stop = checked_stop(stop)
         stops = None if stop is None else Stops(stop, self._store.shield.run(self._end_offsets))
-        return self._iterate_records(group, positions, timeout, stops)
+        polling = Polling()
+        return Consumer(self._iterate_records(group, positions, timeout, stops, polling), polling)
 
     def read_all(self, stop: Stop) -> ArrowRecords:
         """Read all partitions up to `stop`."""
@@ -78,8 +80,13 @@ class Reader:
             return {number: self._committed_or_log_start(group, number) for number in numbers}
 
     def _iterate_records(
-        self, group: str, positions: dict[int, int], timeout: float | None, stops: Stops | None
-    ) -> Iterator[RawRecord]:
+        self,
+        group: str,
+        positions: dict[int, int],
+        timeout: float | None,
+        stops: Stops | None,
+        polling: Polling,
+    ) -> Generator[RawRecord | None]:
         # A damaged partition is dropped, and its error is raised only once the others have no more records.
         damage: CorruptBatch | None = None
         idle_since = time.monotonic()
@@ -115,9 +122,21 @@ class Reader:
             if handed_out:
                 idle_since = time.monotonic()
             elif damage is not None:
+                yield from polling.end()  # a poll first returns the records that it has
                 raise damage
-            elif stops is None and not self._await_arrival(arrivals, idle_since, timeout):
+            elif stops is None and not (yield from self._idle(arrivals, idle_since, timeout, polling)):
                 return
+
+    def _idle(
+        self, arrivals: int, idle_since: float, timeout: float | None, polling: Polling
+    ) -> Generator[None, None, bool]:
+        """As `_await_arrival`, but end a running poll if its time is up first."""
+        poll_timeout = None if polling.wait_until is None else polling.wait_until - idle_since
+        if poll_timeout is None or (timeout is not None and timeout <= poll_timeout):
+            return self._await_arrival(arrivals, idle_since, timeout)
+        if not self._await_arrival(arrivals, idle_since, poll_timeout):
+            yield from polling.end()
+        return True
 
     def _read(self, group: str, number: int, position: int) -> tuple[int, list[RawRecord]]:
         """Read records from `position`, or from the log start if that is later. Returns the position too."""

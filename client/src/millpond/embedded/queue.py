@@ -30,6 +30,7 @@ from millpond._core.queue_messages import (
 )
 from millpond._core.schedule_times import when_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
+from millpond.embedded._consumer import Consumer
 from millpond.embedded._places import TOPIC
 from millpond.embedded._reader import Reader
 from millpond.embedded._store import Store
@@ -213,7 +214,7 @@ class Queue:
         partitions: Sequence[int] | None = None,
         timeout: Duration | None = None,
         stop: Stop | None = None,
-    ) -> Iterator[RawRecord]:
+    ) -> Consumer:
         """Iterate over records from the last committed offset of `group`, in order within each partition.
 
         A new group starts at the beginning. Iterating does not commit; call `commit`. At the end the iterator
@@ -237,15 +238,19 @@ class Queue:
         """
         return self._reader.read_all(stop)
 
-    def commit(self, group: str, record: RawRecord) -> None:
+    def commit(self, group: str, record: RawRecord | list[RawRecord]) -> None:
         """Commit `record`: `group` has processed it and all records before it in its partition.
+
+        With a list, such as that of `Consumer.poll`, commit its last record of each partition, one by one.
 
         The commit is as durable as a produced record when this returns. If that is too slow, commit less
         often. Committing an earlier record moves the group back. Raises InvalidGroupName, UnknownPartition,
         InvalidRecord if the record is not in this queue, and the errors of `produce`.
         """
         check_group_name(group)
-        self._run(self._reader.commit, group, record)
+        last_records = {it.partition: it for it in record}.values() if isinstance(record, list) else (record,)
+        for last in last_records:
+            self._run(self._reader.commit, group, last)
 
     @overload
     def table(

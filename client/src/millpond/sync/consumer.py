@@ -145,14 +145,18 @@ class Consumer(Closing, Generic[K, V]):
         inner._collected = None  # noqa: SLF001 - likewise
         return records
 
-    def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
-        """Return up to `max_records` records: those that are ready, or the first ones within `timeout`
-        seconds.
+    def poll(
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, *, min_records: int = 1
+    ) -> list[Record[K, V]]:
+        """Wait up to `timeout` seconds for `min_records` records, and return those that are ready; see
+        `millpond.Consumer.poll`.
         """
         self._check()
         connection = self._inner._connection  # noqa: SLF001 - its asyncio counterpart
         deadline = cache(partial(connection.deadline, timeout))  # the poll begins again after each callback
-        return self._read_or_put_back(lambda: self._inner.poll(max_records, connection.left_s(deadline())))
+        return self._read_or_put_back(
+            lambda: self._inner.poll(max_records, connection.left_s(deadline()), min_records=min_records)
+        )
 
     @property
     def finished(self) -> bool:

@@ -105,6 +105,11 @@ class FetchBuffer:
         item = self._items[0] if self._items else None
         return isinstance(item, FetchedBatch) and item.generation == item.cursor.generation
 
+    def has_stale_next(self) -> bool:
+        """Whether the oldest item's partition was moved or removed since the item was fetched."""
+        item = self._items[0] if self._items else None
+        return item is not None and item.cursor is not None and item.generation != item.cursor.generation
+
     def pop(self) -> Fetched | None:
         """Remove and return the oldest item, even if its partition was moved by a seek since."""
         if not self._items:

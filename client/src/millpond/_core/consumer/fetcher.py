@@ -652,6 +652,13 @@ class Fetcher:
 
     # --- the buffer -------------------------------------------------------------------------------------
 
+    def drop_stale(self) -> None:
+        """Drop the items that `pop` would skip next."""
+        while self.buffer.has_stale_next():
+            item = self.buffer.pop()
+            if isinstance(item, FetchedBatch) and item.session in self.sessions:
+                self.sessions[item.session].buffered_bytes -= len(item.batch.data)
+
     def pop(self, now: float) -> Fetched | None:
         """Return the next item for the user, or None. After an error, the partition is fetched again."""
         while (item := self.buffer.pop()) is not None:

@@ -18,6 +18,9 @@ SESSION_SECONDS_MIN: Final = 1.0
 SESSION_SECONDS_MAX: Final = 1800.0
 """The partitions of a dead member can go unread for this long."""
 
+POLL_RECORDS_DEFAULT: Final = 500
+"""As Kafka's `max.poll.records`."""
+
 
 def checked_group_durations(session_timeout: Duration, commit_interval: Duration) -> tuple[float, float]:
     """Validate `session_timeout` and `commit_interval`, and return them in seconds. Raises InvalidConfig."""
@@ -115,3 +118,17 @@ def check_group(group: str, commit: str, assignor: str, partitions: Sequence[int
         raise ValueError(f"assignor must be {' or '.join(map(repr, ASSIGNORS))}, not {assignor!r}")
     if partitions is not None:
         raise InvalidConfig(key="partitions", reason="the group assigns partitions; leave it out")
+
+
+def checked_max_records(max_records: int | None, min_records: int) -> int:
+    """Return the most records that a `poll` with these arguments returns. Raises ValueError."""
+    if min_records < 1 or isinstance(min_records, float):
+        raise ValueError(f"min_records={min_records} is not a count of at least 1")
+    if max_records is None:
+        return max(POLL_RECORDS_DEFAULT, min_records)
+    # A float is rejected because Kafka's `poll` takes seconds as its first argument.
+    if max_records < 1 or isinstance(max_records, float):
+        raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
+    if min_records > max_records:
+        raise ValueError(f"min_records={min_records} is more than max_records={max_records}")
+    return max_records

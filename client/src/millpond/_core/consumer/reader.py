@@ -52,6 +52,12 @@ class _Part(NamedTuple):
     is_raw: bool
     """Whether the deserializers have yet to be applied."""
 
+    @property
+    def record_count(self) -> int:
+        """The number of records that the user will get from this part."""
+        is_current = self.source.generation == self.source.cursor.generation
+        return len(self.content) if is_current and isinstance(self.content, RecordBatch) else 0
+
 
 class RecordReader(Generic[K, V]):
     """Decodes fetched batches and tracks positions.
@@ -190,6 +196,27 @@ class RecordReader(Generic[K, V]):
             self.loaded_cursors.append(source.cursor)
             size_bytes += declared_body_bytes(source.batch)
         return True
+
+    def read_ahead(self, records_min: int, missing: int, now: float) -> int:
+        """Decode batches until `records_min` records are ready. This frees the buffer, and moves no position.
+
+        Returns how many records are missing; 0 also if something else, such as an error, comes next.
+        `missing` is the previous result, or 0 at first. It saves counting all parts for each new batch.
+        """
+        while self._deferred_error is None:
+            if missing <= 0:  # count exactly, since a partition may have been revoked or moved meanwhile
+                queued = sum(part.record_count for part in self._parts)
+                missing = records_min - queued - (len(self.records) - self.at)
+                if missing <= 0:
+                    break
+            self._fetcher.drop_stale()
+            if not self._fetcher.buffer:
+                return missing
+            if not self._fetcher.buffer.has_batch_next():
+                break
+            self._unpack_next(now, is_lazy=False)
+            missing -= self._parts[-1].record_count
+        return 0
 
     def deserialize(self, raw: Record[Any, Any]) -> Record[K, V] | DeserializationError:
         """Return a raw record as the user gets it, or the error to raise once it is taken. Any thread may
