@@ -191,6 +191,7 @@ PAGES: Final = (
             Part("admin.groups.GroupAdmin", ADMIN, title="Consumer groups"),
             Part("admin.queues.QueueAdmin", ADMIN, title="Work queues"),
             Part("admin.queue_contents.QueueContents", ADMIN, title="Messages of work queues", own=True),
+            Part("admin._reruns.QueueReruns", ADMIN, title="Retry and replay", own=True),
             Part("admin.scans.ScanAdmin", ADMIN, title="Scans in steps", own=True),
             Part("_core.scans.Scan"),
             Part("schedules.ScheduleAdmin", ADMIN, title="Scheduled messages"),

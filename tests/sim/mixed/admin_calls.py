@@ -7,7 +7,9 @@ A check changes only things with a name of its own, so a request that arrives la
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import count
 from typing import Any, Final
 
@@ -42,6 +44,7 @@ TOPICS: Final = {TOPIC: {"partitions": 1, "config": CONFIG}}
 CHECKS: Final = (
     "topic",
     "queue",
+    "reruns",
     "group",
     "schedule",
     "transaction",
@@ -107,6 +110,24 @@ class AdminCaller(Program):
         await client.admin.purge(TOPIC, name)
         left = [each.record.offset for each in await client.admin.peek(TOPIC, name)]
         _check("whether a purged message is listed", ack.offset in left, False)
+
+    async def _check_reruns(self, client: Client, name: str) -> None:
+        """Rules Q24 and Q10: no delay outlasts a retry, and a replay reopens a purged message."""
+        admin = client.admin
+        async with client.producer() as producer:
+            ack = await producer.send(TOPIC, b"job", key=name.encode())
+        async with client.worker(TOPIC, group=name) as worker:
+            for message in await worker.poll(timeout=5):
+                await message.nack(delay=86_400, reason=name)
+        await admin.retry_now(TOPIC, name)
+        await asyncio.sleep(self.random.random())  # the leader may change
+        due = [it.id for it in await admin.peek(TOPIC, name, state="waiting", reason=name)]
+        _check("what still waits after a retry", due, [])
+        await admin.purge(TOPIC, name)
+        await admin.replay(TOPIC, name, since=datetime(2001, 1, 1, tzinfo=UTC))
+        if self.context.is_faultless:  # otherwise a repeated purge may arrive late
+            ready = [it.record.offset for it in await admin.peek(TOPIC, name)]
+            _check("whether a replayed message is listed", ack.offset in ready, True)
 
     async def _check_group(self, client: Client, name: str) -> None:
         place = TopicPartition(TOPIC, 0)

@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Answer
+from millpond_broker.core.queues.leases import Answer, Changed
 from millpond_broker.queues.dispatcher import Dispatcher
 from millpond_broker.queues.flush_timer import AWAITED_MS
 
@@ -61,6 +61,12 @@ class ReceiptCall:
         while len(self._answers) < count:
             await self.wait_for_notification()
         return self._answers
+
+    async def wait_until_stored(self, table: LeaseTable) -> None:
+        """Wait until all changes so far are stored, by adding an empty answer to the next step."""
+        table.changes.answer_when_stored(Changed(self.caller, 0, 0))
+        answers = await self.answers()
+        answers.clear()  # so that the next wait counts from 0
 
     async def wait_for_notification(self) -> None:
         """Wait for the next notification from the dispatcher. Raises the error that has ended the call."""

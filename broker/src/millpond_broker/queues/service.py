@@ -24,6 +24,7 @@ from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import (
+    DEFERRED_LEVEL,
     RECEIPTS_LEVEL,
     SINGLE_MESSAGES_LEVEL,
     TRANSACTIONS_LEVEL,
@@ -41,6 +42,7 @@ from millpond_broker.core.queues.administration import (
     list_records,
     listing_ends,
     lists_backlog,
+    retry_now,
     without_redriven,
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -80,6 +82,8 @@ from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
 """The maximum number of ranges in one change, which is one record of the coordinator's log."""
+RETRIED_MAX: Final = 500
+"""The maximum number of messages that one request retries, which bounds its time on the event loop."""
 PREPARE_SECONDS: Final = 2.0
 """How long a receive call waits for ready messages that cannot be leased yet. Clients give it 5 s."""
 PREPARE_POLL_SECONDS: Final = 0.005
@@ -318,11 +322,27 @@ class WorkQueues:
             reopen = _without_lost(dispatcher.partition, reopen, leader_epoch)
             if spares_redriven:
                 settle = without_redriven(table, settle)
-            change(table, call.caller, settle, reopen, self._clock.monotonic())
+            count_hidden = hidden_offset_counter(dispatcher.partition)
+            change(table, call.caller, settle, reopen, self._clock.monotonic(), count_hidden=count_hidden)
             dispatcher.interrupt()
             (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"
             return answer
+
+    async def retry_now(self, queue: Queue, offsets: Sequence[int]) -> int:
+        """End the retry delays of failed messages, and return how many. Durable when this returns."""
+        if self._metadata.image.feature_level < DEFERRED_LEVEL:
+            raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
+        if len(offsets) > RETRIED_MAX:
+            raise InvalidRequest(reason=f"{len(offsets)} offsets in one request exceed {RETRIED_MAX}")
+        total = 0
+        async with ReceiptCall(self._dispatchers.of(*queue)) as call:
+            while offsets:
+                table = await call.wait_for_table()
+                retried, offsets = retry_now(table, offsets, self._clock.monotonic(), self._clock.now_ms())
+                total += retried
+                await call.wait_until_stored(table)
+        return total
 
     async def _register_on_dead_letter_topic(self, group: str, topic_id: bytes) -> None:
         """Register the group with a dead-letter topic, so that its workers read that too (rule Q10)."""

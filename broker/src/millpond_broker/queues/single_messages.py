@@ -25,7 +25,6 @@ from millpond_broker.core.queues.administration import Located, State, locate
 from millpond_broker.core.queues.cancelling import cancel, cancel_unheld, is_held
 from millpond_broker.core.queues.key_search import KeySearch, Log, Message
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Changed
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
@@ -113,7 +112,7 @@ class SingleMessages:
             async with ReceiptCall(self._dispatchers.of(*queue)) as call:
                 table = await call.wait_for_table()
                 located = self._locate(table, message.offset)
-                await _wait_until_stored(call, table)
+                await call.wait_until_stored(table)
         if located.state is State.READY and _will_be_rejected(table, message):
             located = located._replace(state=State.SETTLED)
         return Found(message, located)
@@ -148,7 +147,7 @@ class SingleMessages:
                     break
                 await asyncio.sleep(POLL_SECONDS)
             answer = Cancelled(state, is_cancelled, offset in table.changes.never_ran)
-            await _wait_until_stored(call, table)
+            await call.wait_until_stored(table)
             return answer
 
     async def cancel_unheld(
@@ -173,8 +172,8 @@ class SingleMessages:
                 if end % STEP_MESSAGES:
                     await asyncio.sleep(0)
                 else:
-                    await _wait_until_stored(call, table)
-            await _wait_until_stored(call, table)
+                    await call.wait_until_stored(table)
+            await call.wait_until_stored(table)
             return settled
 
     def _state_of(self, table: LeaseTable, offset: int) -> State:
@@ -235,10 +234,3 @@ def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
     if partition.aborted_among(stored):
         return [parse_batch(data) for data in partition.without_aborted(stored)]
     return [stored_batch.batch for stored_batch in stored]
-
-
-async def _wait_until_stored(call: ReceiptCall, table: LeaseTable) -> None:
-    """Wait until all changes so far are stored, by adding an empty answer to the next step."""
-    table.changes.answer_when_stored(Changed(call.caller, 0, 0))
-    answers = await call.answers()
-    answers.clear()  # so that the call's next wait counts from 0

@@ -227,6 +227,11 @@ class QueueService:
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
         settle = _decode_ranges(request.settle)
         reopen = _decode_ranges(request.reopen)
+        if request.retry:
+            if settle or reopen:
+                raise InvalidRequest(reason="retry cannot be combined with settle or reopen")
+            retried = await self._broker.queues().retry_now(_queue_of(request), request.retry)
+            return pb.ChangeWorkResponse(retried=retried)
         changed = await self._broker.queues().change(
             _queue_of(request),
             settle,

@@ -2296,7 +2296,10 @@ type ChangeWorkRequest struct {
 	SparesRedriven bool `protobuf:"varint,6,opt,name=spares_redriven,json=sparesRedriven,proto3" json:"spares_redriven,omitempty"`
 	// The leader epoch in which these messages were listed or read. Offsets whose records the log has lost since
 	// are skipped, because other messages may have them now. Older brokers ignore this.
-	LeaderEpoch   *uint32 `protobuf:"varint,7,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	LeaderEpoch *uint32 `protobuf:"varint,7,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	// Up to 500 offsets of failed messages whose retry is to be due now. Cannot be combined with `settle` or
+	// `reopen`. Rejected while an ordered queue has workers.
+	Retry         []uint64 `protobuf:"varint,8,rep,packed,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2380,11 +2383,20 @@ func (x *ChangeWorkRequest) GetLeaderEpoch() uint32 {
 	return 0
 }
 
+func (x *ChangeWorkRequest) GetRetry() []uint64 {
+	if x != nil {
+		return x.Retry
+	}
+	return nil
+}
+
 // Sent once the change is durable.
 type ChangeWorkResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Settled       uint64                 `protobuf:"varint,1,opt,name=settled,proto3" json:"settled,omitempty"`
-	Reopened      uint64                 `protobuf:"varint,2,opt,name=reopened,proto3" json:"reopened,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Settled  uint64                 `protobuf:"varint,1,opt,name=settled,proto3" json:"settled,omitempty"`
+	Reopened uint64                 `protobuf:"varint,2,opt,name=reopened,proto3" json:"reopened,omitempty"`
+	// Absent: the request had no `retry`, or the broker is too old and has ignored it.
+	Retried       *uint64 `protobuf:"varint,3,opt,name=retried,proto3,oneof" json:"retried,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2429,6 +2441,13 @@ func (x *ChangeWorkResponse) GetSettled() uint64 {
 func (x *ChangeWorkResponse) GetReopened() uint64 {
 	if x != nil {
 		return x.Reopened
+	}
+	return 0
+}
+
+func (x *ChangeWorkResponse) GetRetried() uint64 {
+	if x != nil && x.Retried != nil {
+		return *x.Retried
 	}
 	return 0
 }
@@ -3165,7 +3184,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\asettled\x18\x04 \x03(\v2,.millpond.v1.CancelWorkResponse.SettledEntryR\asettled\x1a:\n" +
 	"\fSettledEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xa8\x02\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xbe\x02\n" +
 	"\x11ChangeWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3173,11 +3192,15 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06settle\x18\x04 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06settle\x120\n" +
 	"\x06reopen\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06reopen\x12'\n" +
 	"\x0fspares_redriven\x18\x06 \x01(\bR\x0esparesRedriven\x12&\n" +
-	"\fleader_epoch\x18\a \x01(\rH\x00R\vleaderEpoch\x88\x01\x01B\x0f\n" +
-	"\r_leader_epoch\"J\n" +
+	"\fleader_epoch\x18\a \x01(\rH\x00R\vleaderEpoch\x88\x01\x01\x12\x14\n" +
+	"\x05retry\x18\b \x03(\x04R\x05retryB\x0f\n" +
+	"\r_leader_epoch\"u\n" +
 	"\x12ChangeWorkResponse\x12\x18\n" +
 	"\asettled\x18\x01 \x01(\x04R\asettled\x12\x1a\n" +
-	"\breopened\x18\x02 \x01(\x04R\breopened\"\xdb\x01\n" +
+	"\breopened\x18\x02 \x01(\x04R\breopened\x12\x1d\n" +
+	"\aretried\x18\x03 \x01(\x04H\x00R\aretried\x88\x01\x01B\n" +
+	"\n" +
+	"\b_retried\"\xdb\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3385,6 +3408,7 @@ func file_millpond_v1_queues_proto_init() {
 	file_millpond_v1_queues_proto_msgTypes[18].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[21].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[23].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -49,7 +49,7 @@ type QueueServiceClient interface {
 	Find(ctx context.Context, in *FindWorkRequest, opts ...grpc.CallOption) (*FindWorkResponse, error)
 	// Cancels one message. It is settled at once, or else when its holder, who is told, lets go of it.
 	Cancel(ctx context.Context, in *CancelWorkRequest, opts ...grpc.CallOption) (*CancelWorkResponse, error)
-	// Settles messages that should not be processed, and reopens settled ones.
+	// Settles messages that should not be processed, reopens settled ones, or ends retry delays.
 	Change(ctx context.Context, in *ChangeWorkRequest, opts ...grpc.CallOption) (*ChangeWorkResponse, error)
 	// Receives messages without a stream. Any client that has their tickets can settle them, even after a
 	// leader change.
@@ -185,7 +185,7 @@ type QueueServiceServer interface {
 	Find(context.Context, *FindWorkRequest) (*FindWorkResponse, error)
 	// Cancels one message. It is settled at once, or else when its holder, who is told, lets go of it.
 	Cancel(context.Context, *CancelWorkRequest) (*CancelWorkResponse, error)
-	// Settles messages that should not be processed, and reopens settled ones.
+	// Settles messages that should not be processed, reopens settled ones, or ends retry delays.
 	Change(context.Context, *ChangeWorkRequest) (*ChangeWorkResponse, error)
 	// Receives messages without a stream. Any client that has their tickets can settle them, even after a
 	// leader change.

@@ -24,6 +24,7 @@ from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, chec
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection import Connection
+from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
 from millpond.admin.demand import DemandAdmin
@@ -179,6 +180,7 @@ class Admin(
     DemandAdmin,
     GroupAdmin,
     ScanAdmin,
+    QueueReruns,
     QueueContents,
     QueueAdmin,
     ScheduleAdmin,

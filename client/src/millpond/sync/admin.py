@@ -92,6 +92,8 @@ class Admin:
     list_traces = _as_blocking(asyncio_admin.Admin.list_traces)
     describe_trace = _as_blocking(asyncio_admin.Admin.describe_trace)
     trace_stats = _as_blocking(asyncio_admin.Admin.trace_stats)
+    retry_now = _as_blocking(asyncio_admin.Admin.retry_now)
+    replay = _as_blocking(asyncio_admin.Admin.replay)
     redrive = _as_blocking(asyncio_admin.Admin.redrive)
     purge = _as_blocking(asyncio_admin.Admin.purge)
     add_viewer = _as_blocking(asyncio_admin.Admin.add_viewer)

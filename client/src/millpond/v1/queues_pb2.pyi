@@ -447,7 +447,7 @@ class CancelWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ..., settled: _Optional[_Mapping[int, bool]] = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch")
+    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch", "retry")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -455,6 +455,7 @@ class ChangeWorkRequest(_message.Message):
     REOPEN_FIELD_NUMBER: _ClassVar[int]
     SPARES_REDRIVEN_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    RETRY_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
@@ -462,15 +463,18 @@ class ChangeWorkRequest(_message.Message):
     reopen: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     spares_redriven: bool
     leader_epoch: int
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    retry: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ..., retry: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ChangeWorkResponse(_message.Message):
-    __slots__ = ("settled", "reopened")
+    __slots__ = ("settled", "reopened", "retried")
     SETTLED_FIELD_NUMBER: _ClassVar[int]
     REOPENED_FIELD_NUMBER: _ClassVar[int]
+    RETRIED_FIELD_NUMBER: _ClassVar[int]
     settled: int
     reopened: int
-    def __init__(self, settled: _Optional[int] = ..., reopened: _Optional[int] = ...) -> None: ...
+    retried: int
+    def __init__(self, settled: _Optional[int] = ..., reopened: _Optional[int] = ..., retried: _Optional[int] = ...) -> None: ...
 
 class ReceiveRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "messages_max", "lease_ms", "wait_ms", "redriven_only")

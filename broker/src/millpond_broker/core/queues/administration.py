@@ -2,7 +2,7 @@
 
 The queries count a queue's records (`describe`), list them (`list_records`), and give the state of one
 (`locate`). They translate the many states of a lease table into the five of `State`, and include changes that
-are not stored yet. The changes (`change`, `begin`) go into the table's next step, like outcomes.
+are not stored yet. The changes (`change`, `retry_now`, `begin`) go into the table's next step.
 
 A dead-letter topic is read the other way round, which the table calls *closed*. Every letter counts as
 settled for the group, and shows as DEAD. A redrive *reopens* the letter. Once it is handled or purged it is
@@ -19,6 +19,7 @@ from functools import cache
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
+from millpond.wire.errors import InvalidRequest
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.deferred.keys import KIND, SLOT
 from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
@@ -297,16 +298,55 @@ def _ended_state(table: LeaseTable, offset: int) -> State | None:
 
 
 def change(
-    table: LeaseTable, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
+    table: LeaseTable,
+    caller: object,
+    settle: Iterable[Range],
+    reopen: Iterable[Range],
+    now: float,
+    *,
+    count_hidden: Callable[[int, int], int] = _no_hidden_offsets,
 ) -> None:
     """Settle records regardless of who holds them, and reopen settled ones.
 
     Records to which the change does not apply are skipped. `caller` gets a `Changed` once this is stored.
+    `count_hidden`: as in `describe`.
     """
     settled = _settle(table, OffsetSet(settle))
-    reopened = _reopen(table, OffsetSet(reopen))
+    reopened = sum(end - start - count_hidden(start, end) for start, end in _reopen(table, OffsetSet(reopen)))
     table.changes.answer_when_stored(Changed(caller, settled, reopened))
     table.records.look_ahead(now)
+
+
+def retry_now(table: LeaseTable, offsets: Iterable[int], now: float, now_ms: int) -> tuple[int, list[int]]:
+    """End the retry delays of failed records, and skip all other records (rule Q24).
+
+    Return how many delays have ended, and the offsets to pass again once the pending steps are stored.
+    Raises InvalidRequest if the queue is ordered and has workers.
+    """
+    if table.is_in_order and table.workers:
+        raise InvalidRequest(
+            reason="the workers of an ordered queue time its retries themselves; stop them, retry, and start"
+            " them again"
+        )
+    retried = 0
+    unstored = []
+    for offset in offsets:
+        entry = table.changes.latest_redelivery(offset)
+        if entry is None or not _awaits_retry(entry, now_ms):
+            continue
+        if table.changes.is_unstored(offset):  # a step applies its moves first, and would overwrite them
+            unstored.append(offset)
+        else:
+            table.records.make_due(offset, now)
+            retried += 1
+    return retried, unstored
+
+
+def _awaits_retry(entry: Redelivery, now_ms: int) -> bool:
+    """Whether a record has failed, and waits only for its due time."""
+    if entry.is_out or entry.is_cancelled or entry.limit is not None:
+        return False
+    return entry.failures > 0 and entry.due_ms > now_ms
 
 
 def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Range]:
@@ -380,8 +420,8 @@ def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
     return unfinished
 
 
-def _reopen(table: LeaseTable, records: OffsetSet) -> int:
-    """Reopen the settled ones of these records, and return how many those were. Changes `records`."""
+def _reopen(table: LeaseTable, records: OffsetSet) -> OffsetSet:
+    """Reopen the settled ones of these records, and return them. Changes `records`."""
     changes = table.changes
     progress = table.progress
     records.discard(0, table.log_start)
@@ -390,7 +430,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
     end = table.high_watermark if table.is_closed else table.next_offset
     records.discard(end, OFFSET_MAX)
     if not records:
-        return 0
+        return records
     if table.is_closed:
         _settle_up_to(table, max(part.end for part in records))
     unfinished = _unfinished(table, records)
@@ -401,7 +441,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
         reopened.discard(*part)
     for part in reopened:
         changes.reopen(part)
-    return reopened.count
+    return reopened
 
 
 def _settle_up_to(table: LeaseTable, end: int) -> None:

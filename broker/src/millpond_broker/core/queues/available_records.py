@@ -26,7 +26,7 @@ from millpond_broker.core.queues.pending_changes import Step
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.placement.chooser import PlacementChooser
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, RecordKeys
-from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Redelivery
+from millpond_broker.core.queues.progress import AT_ONCE_MS, NEVER_LEASED, Change, Move, Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.slots import PARKED_MAX
 from millpond_broker.core.queues.waiting import among
@@ -350,6 +350,25 @@ class AvailableRecords:
             room -= records.end - records.start
             self._reopened_last = records.end - 1
 
+    def make_due(self, offset: int, now: float) -> None:
+        """End the delay of a record whose `Redelivery` is stored, and leave it open or deferred (rule Q24).
+
+        A move that wakes a record can set its due time, so this stores two moves that otherwise cancel out.
+        """
+        move = self._changes.move
+        row = next(self._progress.deferred.rows(offset, offset + 1), None)
+        if row is not None:
+            move(Move(offset, offset + 1, ticket=self._changes.new_ticket(), due_ms=AT_ONCE_MS))
+            move(Move(offset, offset + 1, row.key, row.note.size_bytes))
+            self._placement.note_due(offset)
+            return
+        ticket = self._progress.redeliveries[offset].ticket  # it stays, so that no lease becomes void
+        move(Move(offset, offset + 1))
+        move(Move(offset, offset + 1, ticket=ticket, due_ms=AT_ONCE_MS))
+        if offset in self._waiting:
+            self._waiting.remove(offset)
+            self._waiting.add(offset, now)
+
     # --- keys, for an order or turns (rules Q18 and Q19) ------------------------------------------------
 
     @property
@@ -537,7 +556,12 @@ class AvailableRecords:
 
     def woken_by(self, step: Step) -> list[int]:
         """Return the records that a step has woken, and that have not been settled since."""
-        woken = (offset for move in step.moves if move.ticket for offset in range(move.start, move.end))
+        woken = (
+            offset
+            for move in step.moves
+            if move.ticket and move.due_ms != AT_ONCE_MS  # the moves of `make_due` wake nothing
+            for offset in range(move.start, move.end)
+        )
         return [offset for offset in woken if offset in self._waking]
 
     def place(self, offsets: Iterable[int], now: float, now_ms: int) -> None:

@@ -16,7 +16,7 @@ from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.retry import Answers, Retry
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.record import TopicPartition
 
@@ -25,6 +25,8 @@ AT_ONCE: Final = 16
 """The limit on concurrent calls to one broker."""
 RANGES_MAX: Final = 5_000
 """The limit on ranges in one request. Brokers accept twice as many."""
+RETRIED_MAX: Final = 500
+"""The brokers' limit on the messages that one request retries."""
 
 State = Literal["ready", "leased", "waiting", "dead"]
 _STATES: Final = {
@@ -182,6 +184,24 @@ async def change(
         changed += sum(answer.reopened if reopen else answer.settled for answer in answers.values())
         waiting = {key: parts[RANGES_MAX:] for key, parts in waiting.items() if parts[RANGES_MAX:]}
     return changed
+
+
+async def retry_now(
+    connection: Connection, group: str, offsets: Mapping[TopicPartition, Sequence[int]], deadline: Deadline
+) -> int:
+    """End the retry delays of these messages, and return how many were still waiting."""
+    retried = 0
+    for start in range(0, max(map(len, offsets.values()), default=0), RETRIED_MAX):
+        requests = {
+            key: pb.ChangeWorkRequest(**queue_request_fields(connection, group, key), retry=batch)
+            for key, of_partition in offsets.items()
+            if (batch := of_partition[start : start + RETRIED_MAX])
+        }
+        for response in (await ask_leaders(connection, "Change", requests, deadline)).values():
+            if not response.HasField("retried"):
+                raise UnsupportedFormat(what="retrying now is available once all brokers have been upgraded")
+            retried += response.retried
+    return retried
 
 
 async def begin(

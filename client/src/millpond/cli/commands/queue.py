@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -13,7 +14,7 @@ import click
 
 from millpond._core.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import counted, print_table
+from millpond.cli.output import counted, print_table, say
 from millpond.cli.records import json_of, json_of_headers
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import MILLISECONDS, TIMES, Seconds, retries_of, time_of
@@ -70,12 +71,14 @@ _FILTERS: Final = _combine_options(
         "--reason", metavar="TEXT", help="Only messages whose latest failure has this in its reason."
     ),
 )
+_ID: Final = click.option(
+    "--id", "message_id", metavar="ID", help="Only the message with this id, such as emails-0-17."
+)
+_DRY_RUN: Final = click.option("--dry-run", is_flag=True, help="Count the messages and change nothing.")
 _CHANGES: Final = _combine_options(
-    click.option(
-        "--id", "message_id", metavar="ID", help="Only the message with this id, such as emails-0-17."
-    ),
+    _ID,
     click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most N messages."),
-    click.option("--dry-run", is_flag=True, help="Count the messages and change nothing."),
+    _DRY_RUN,
 )
 _READ_AS: Final[Mapping[Kind, Mapping[str, Any]]] = {
     "waits": {"callback": retries_of},
@@ -352,6 +355,76 @@ def peek(common: CommonOptions, topic: str, *, group: str | None, **only: Any) -
     print_table(("ID", "STATE", "FAILURES", "VALUE", "REASON"), rows)
 
 
+@command.command("retry", epilog=TIMES)
+@click.argument("topic")
+@_OF_GROUP
+@_FILTERS
+@_ID
+@_DRY_RUN
+@common
+def retry(
+    common: CommonOptions, topic: str, *, group: str | None, message_id: str | None, **only: Any
+) -> None:
+    """Retry failed messages now, instead of after their retry delay.
+
+    The attempt counts as one of their retries. Stop the workers of an ordered queue first. For dead letters,
+    use `redrive`.
+
+    Examples:
+      millpond queue retry emails
+      millpond queue retry emails --reason "connection refused" --dry-run
+    """
+
+    async def work(client: Client, group: str) -> int:
+        return await client.admin.retry_now(topic, group, id=message_id, **only)
+
+    _print_count(common, topic, "retried", _with_queue(common, topic, group, work), dry_run=only["dry_run"])
+
+
+@command.command("replay", epilog=TIMES)
+@click.argument("topic")
+@_OF_GROUP
+@click.option(
+    "--since", callback=_parse_since, required=True, metavar="TIME", help="Replay what was sent since then."
+)
+@_DRY_RUN
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation in a terminal.")
+@common
+def replay(
+    common: CommonOptions, topic: str, *, group: str | None, since: int | datetime, dry_run: bool, yes: bool
+) -> None:
+    """Deliver finished messages again, including purged and dead ones.
+
+    It prints their number first, and asks for confirmation in a terminal. Other groups are not affected.
+    Queues of tasks cannot be replayed.
+
+    Examples:
+      millpond queue replay orders --since -1d --dry-run
+      millpond queue replay orders --group ledger --since -1d
+    """
+
+    def run(*, dry_run: bool) -> int:
+        async def work(client: Client, group: str) -> int:
+            return await client.admin.replay(topic, group, since=since, dry_run=dry_run)
+
+        return int(_with_queue(common, topic, group, work))
+
+    count = run(dry_run=True)
+    preview = f"{counted(count, 'finished message')} to replay, including any that were purged or are dead"
+    click.echo(preview, err=common.as_objects)
+    if count and not dry_run:
+        if sys.stdin.isatty() and not yes:
+            click.confirm("Deliver them again?", abort=True, err=True)
+        previewed = count
+        count = run(dry_run=False)
+        if count < previewed:
+            say(
+                f"millpond: skipped {counted(previewed - count, 'message')}; a message that was purged in the"
+                " middle of the backlog can be replayed only after the workers have passed it"
+            )
+    _print_count(common, topic, "replayed", count, dry_run=dry_run)
+
+
 @command.command("redrive", epilog=TIMES)
 @click.argument("topic")
 @_OF_GROUP
@@ -362,6 +435,8 @@ def redrive(
     common: CommonOptions, topic: str, *, group: str | None, message_id: str | None, **only: Any
 ) -> None:
     """Retry dead letters: put all or some of them back into the queue.
+
+    For messages that still wait for a retry, use `retry`; for finished ones, `replay`.
 
     Examples:
       millpond queue redrive emails

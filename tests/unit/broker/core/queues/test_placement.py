@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from millpond.wire.ranges import Range
-from millpond_broker.core.queues.administration import State, change, describe, locate
+from millpond_broker.core.queues.administration import State, change, describe, locate, retry_now
 from millpond_broker.core.queues.cancelling import cancel
 from millpond_broker.core.queues.leases import Terms, Verdict
 from millpond_broker.core.queues.machine import (
@@ -263,3 +263,33 @@ def test_all_is_done_once_and_in_order_whatever_changes(seed):
     queue.run(lambda *given: [handle(*given), ACK][1], steps=700)
     assert sorted(at for at in queue.done if at not in gone) == sorted(set(range(len(queue.keys))) - gone)
     assert queue.ask(ReadProgress(KEY)).progress.head == len(queue.keys)
+
+
+@pytest.mark.parametrize("terms", [{}, {"fair": "key"}, {"order": "key"}, {"order": "strict"}])
+@pytest.mark.parametrize("failover", ["never", "before", "after"])
+def test_an_early_retry_delivers_each_failed_message_once_with_its_failure_count(terms, failover):
+    queue = Queue((str(number % 40) for number in range(120)), **terms)
+    queue.run(lambda *_: fail(), steps=100)
+    failed = set(queue.begun)
+    if failover == "before":
+        queue.take_over()
+    if "order" in terms:
+        queue.table.leave("w", queue.now_ms)
+    total, offsets = 0, range(120)
+    while offsets:
+        retried, offsets = retry_now(queue.table, offsets, queue.now, queue.now_ms)
+        total += retried
+        queue.lead()
+        while queue.table.changes.has_changes:
+            queue.store()
+    assert total == len(failed) > 0
+    (queue.take_over if failover == "after" else queue.connect)()
+
+    def handle(offset, lease):
+        assert lease.failures == (offset in failed)
+        return ACK
+
+    queue.run(handle)
+    assert sorted(queue.done) == [*range(120)]
+    if "order" in terms:
+        assert sorted(queue.done, key=queue.line) == sorted(range(120), key=queue.line)

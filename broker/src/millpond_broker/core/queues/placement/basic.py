@@ -83,6 +83,9 @@ class Placement:
         """Whether a lease or an outcome may give `tick` or `place_new` something to do."""
         return False
 
+    def note_due(self, offset: int) -> None:
+        """Note that one deferred record has become due early."""
+
     def plan_visits(self) -> None:
         """Note that the due times of deferred records have changed."""
 

@@ -23,7 +23,7 @@ from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT, TIME, T
 from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.key_rates import at_once
 from millpond_broker.core.queues.placement.basic import Placement, Places
-from millpond_broker.core.queues.progress import NEVER_LEASED, Limit, Move, Redelivery
+from millpond_broker.core.queues.progress import AT_ONCE_MS, NEVER_LEASED, Limit, Move, Redelivery
 
 WAITING_MAX: Final = 2000
 """How many open records may await a lease. The other bounds are parts of this number:
@@ -86,6 +86,9 @@ class Deferring(Placement):
         """The first waking record of each key."""
         self._note_waking()
         self.plan_visits()
+
+    def note_due(self, offset: int) -> None:
+        self._visit_at(offset, AT_ONCE_MS)
 
     def plan_visits(self) -> None:
         self._visit_ms = self._deferred.first_due_by_page()

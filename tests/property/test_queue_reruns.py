@@ -1,0 +1,105 @@
+"""Early retries and replays of work queues, on whole simulated brokers (rules Q24 and Q10)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from millpond.errors import InvalidRequest
+from tests.sim.cluster.script import play
+
+HOUR = 3600
+LONG_AGO_MS = 1_500_000_000_000
+
+
+async def drain(client, settle=lambda message: message.ack(), **options):
+    """Settle all messages that are due, and return their values."""
+    values = []
+    async with client.worker("jobs", group="g", concurrency=1000, **options) as worker:
+        while messages := await worker.poll(max_messages=1000, timeout=2):
+            values += [message.value for message in messages]
+            for settlement in [settle(message) for message in messages]:
+                await settlement
+    return sorted(values)
+
+
+def test_retry_now_reaches_every_priority_and_spares_messages_that_never_failed():
+    def fail(message):
+        if message.value == b"postponed":
+            return message.release(HOUR)
+        return message.nack(HOUR, message.value.decode())
+
+    async def scenario(_world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"postponed", *[b"mail"] * 1200])
+            await producer.send("jobs", b"urgent", priority="high")
+        await drain(client, fail)
+        assert await client.admin.retry_now("jobs", "g", dry_run=True) == 1201
+        assert await client.admin.retry_now("jobs", "g", reason="urgent") == 1
+        assert await drain(client) == [b"urgent"]
+        await asyncio.sleep(120)  # the leader unloads the queue
+        assert await client.admin.retry_now("jobs", "g") == 1200
+        assert await drain(client) == [b"mail"] * 1200
+
+    play(scenario, brokers=1, voters=1)
+
+
+def test_an_ordered_queue_is_retried_once_its_workers_have_stopped():
+    async def scenario(_world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        await client.admin.alter_queue("jobs", "g", order="strict")
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"1", b"2"])
+        async with client.worker("jobs", group="g") as worker:
+            (first,) = await worker.poll(max_messages=1, timeout=10)
+            await first.nack(HOUR)
+            with pytest.raises(InvalidRequest, match="stop them, retry"):
+                await client.admin.retry_now("jobs", "g")
+        assert await client.admin.retry_now("jobs", "g") == 1
+        assert await drain(client) == [b"1", b"2"]
+
+    play(scenario, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("settings", [{}, {"order": "key"}, {"fair": "key"}, {"filter": "key = mine"}])
+def test_replay_delivers_what_it_previews_and_nothing_older_aborted_or_filtered(settings):
+    async def scenario(_world, client):
+        admin = client.admin
+        await admin.create_topic("jobs", partitions=1)
+        await admin.alter_queue("jobs", "g", **settings)
+        async with client.producer(transactional_id="t") as atomic, client.producer() as producer:
+            await producer.send("jobs", b"old", key=b"mine", timestamp=LONG_AGO_MS - 1)
+            await producer.send("jobs", b"dead", key=b"mine")
+            with suppress(ZeroDivisionError):
+                async with atomic.transaction():
+                    await atomic.send("jobs", b"aborted", key=b"mine")
+                    raise ZeroDivisionError
+            await producer.send("jobs", b"foreign", key=b"other")
+            await producer.send("jobs", b"urgent", key=b"mine", priority="high")
+            await drain(client, lambda it: it.reject("no") if it.value == b"dead" else it.ack())
+            await producer.send("jobs", b"purged", key=b"mine")
+            await admin.purge("jobs", "g")
+            await producer.send("jobs", b"backlog", key=b"mine")
+        finished = [b"dead", b"urgent", b"purged"]
+        if "filter" not in settings:
+            finished.append(b"foreign")
+        assert await admin.replay("jobs", "g", since=LONG_AGO_MS, dry_run=True) == len(finished)
+        assert await admin.replay("jobs", "g", since=LONG_AGO_MS) == len(finished)
+        await asyncio.sleep(120)  # the leader unloads the queue
+        assert await drain(client) == sorted([*finished, b"backlog"])
+        described = await admin.describe_queue("jobs", "g")
+        assert (described.ready, described.leased, described.waiting) == (0, 0, 0)
+
+    play(scenario, brokers=1, voters=1)
+
+
+def test_replay_rejects_queues_of_tasks():
+    async def scenario(_world, client):
+        for topic, group in ("tasks.shop.queue-default", "tasks.shop"), ("celery.queue-mail", "celery"):
+            with pytest.raises(InvalidRequest, match="queue of tasks"):
+                await client.admin.replay(topic, group, since=LONG_AGO_MS)
+
+    play(scenario, brokers=1, voters=1)
