@@ -11,7 +11,7 @@ import io
 import json
 from base64 import b64encode
 from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
 from millpond._core.serdes import SerdeContext
 from millpond._core.typed_json import Json, is_model
@@ -92,7 +92,7 @@ class _SchemaSerde(Generic[T]):
     def __init__(
         self,
         client: Client | SyncClient,
-        schema: Schema | None,
+        schema: Schema | type | None,
         *,
         subject: str | None,
         register: bool,
@@ -164,8 +164,8 @@ class JsonSchema(_SchemaSerde[T]):
         from millpond.wire import json_schema  # noqa: PLC0415 - needs the extra
 
         self._model: Json[Any] | None = Json(schema) if is_model(schema) else None
-        document = schema if self._model is None else self._model.schema()
-        super().__init__(client, _schema_of(document, "JSON"), subject=subject, register=register)
+        own = _schema_of(schema, "JSON") if self._model is None else cast("type", schema)
+        super().__init__(client, own, subject=subject, register=register)
         self._library = json_schema
         self._validators: dict[int, Any] = {}
 
@@ -260,7 +260,7 @@ class Avro(_SchemaSerde[T]):
     async def _fetch_reader(self, schema_id: int, admin: SchemaAdmin) -> Reader:
         schema, _ = await admin.get_schema_by_id(schema_id)
         writer = await avro_type(schema, admin)
-        reader = writer if self._own is None else await avro_type(self._own, admin)
+        reader = await avro_type(self._own, admin) if isinstance(self._own, Schema) else writer
         return Reader(writer, reader, self._converter)
 
     def _converter(self, its: Type) -> Callable[[Any], Any] | None:

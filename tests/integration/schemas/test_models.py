@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from millpond import Json, embedded
-from millpond.errors import DeserializationError, InvalidRecord
+from millpond.errors import DeserializationError, IncompatibleSchema, InvalidRecord
 from millpond.serde import Avro, JsonSchema
 from tests.integration.schemas.models import Item, Order, Price, price_of
 from tests.support.waiting import block_until
@@ -93,6 +93,48 @@ async def test_a_model_with_a_new_field_reads_what_the_old_one_wrote(client, nam
         await producer.send(name, Item("tea"))
     async with client.consumer(name, value_deserializer=kind(client, newer), stop="end") as consumer:
         assert [record.value async for record in consumer] == [newer("tea", None)]
+
+
+def dataclass_with(name, **fields):
+    return make_dataclass(name, [(key, *rest) for key, rest in fields.items()])
+
+
+@pytest.mark.parametrize("make", [dataclass_with, pydantic.create_model])
+@pytest.mark.parametrize("compatibility", ["BACKWARD", "FORWARD"])
+async def test_a_model_under_json_schema_gains_optional_fields(client, name, make, compatibility):
+    def model(**more):
+        return make("Sale", line=(make("Line", count=(int, 1), **more) | None, None), **more)
+
+    old, new = model(), model(note=(str, ""))
+    await client.admin.create_topic(name, partitions=1)
+    await client.admin.set_schema_settings(f"{name}-value", compatibility=compatibility)
+    for value in old(), new(note="gift"), old():
+        async with client.producer(
+            value_serializer=JsonSchema(client, type(value), register=True)
+        ) as producer:
+            await producer.send(name, value)
+    async with client.consumer(name, value_deserializer=JsonSchema(client, old), stop="end") as consumer:
+        assert [record.value async for record in consumer] == [old()] * 3
+    with pytest.raises(IncompatibleSchema):
+        await client.admin.register_schema(f"{name}-value", model(note=(int, 0)))
+
+
+async def test_a_subject_that_allows_unknown_properties_keeps_working_and_can_be_closed(client, name):
+    def model(fields):
+        return dataclass_with("Sale", **dict.fromkeys(fields, (int, 0)))
+
+    admin = client.admin
+    first = await admin.register_schema(name, Json(model("ab")).schema())
+    assert (
+        await admin.find_schema(name, model("ab")) == await admin.register_schema(name, model("ab")) == first
+    )
+    assert (await admin.register_schema(name, model("a"))).version == 2
+    assert await admin.check_schema(name, model("ac"))
+    await admin.set_schema_settings(name, compatibility="NONE")
+    await admin.register_schema(name, model("ac"))
+    await admin.set_schema_settings(name, compatibility="BACKWARD")
+    assert (await admin.register_schema(name, model("acd"))).version == 4
+    assert (await admin.register_schema(name, model("ad"))).version == 5
 
 
 @pytest.mark.parametrize("annotation", [Any, dict[str, Any], tuple[int, str]])
