@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from millpond.cli.output import say
 from millpond.cli.texts import LEVELS as LEVELS  # noqa: PLC0414 - commands import it from here
 from millpond.cli.texts import PORT_MAX as PORT_MAX  # noqa: PLC0414 - commands import it from here
 from millpond.cli.texts import address_in, seconds_in
@@ -34,6 +35,7 @@ TIMES: Final = (
 """Part of the help of each command that accepts a time."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_NUMBER: Final = re.compile(r"\d*\.?\d+", re.ASCII)
 _DATE: Final = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])", re.ASCII)
 
 
@@ -60,11 +62,19 @@ def _parse_duration(text: str) -> float:
 def retries_of(
     _context: click.Context, _parameter: click.Parameter, text: str | None
 ) -> int | list[float] | None:
-    """Parse `--retries`: a count such as 3x, or waits. A bare number is one wait. Raises BadParameter."""
+    """Parse `--retries`: a count such as 3x, or waits. Raises BadParameter.
+
+    A lone 0 means no retry. Any other lone number is one wait, which is printed, since it looks like a count.
+    """
     if text is None:
         return None
     if text.endswith("x") and text[:-1].isdecimal():
         return int(text[:-1])
+    if _NUMBER.fullmatch(number := text.strip()):
+        if float(number) == 0:
+            return 0
+        advice = f"; for a count of retries, write {number}x" if number.isdecimal() else ""
+        say(f"--retries {number} means one retry after {number} s{advice}")
     try:
         return [_parse_duration(wait) for wait in text.split(",") if wait.strip()]
     except click.BadParameter:
