@@ -33,6 +33,7 @@ class Price(msgspec.Struct):
 def of_any(message: Message) -> None: ...
 def of_orders(message: Message[bytes | None, Order | None]) -> None: ...
 def of_present_orders(message: Message[bytes, Order]) -> None: ...
+def of_events(message: Message[bytes, Item | Price]) -> None: ...
 def of_bare_classes(worker: embedded.Worker, table: embedded.Table, serde: JsonSchema) -> None:
     assert_type(table[b"k"], bytes)
 
@@ -47,6 +48,14 @@ async def with_asyncio(client: millpond.Client) -> None:
     await client.producer(value_serializer=bytes).send("t", b"")
     assert_type(client.consumer("t", value_deserializer=Price), millpond.Consumer[bytes | None, Price | None])
     assert_type(client.consumer("t", value_deserializer=int), millpond.Consumer[bytes | None, int | None])
+    assert_type(
+        client.producer(key_serializer=str, value_serializer=list[Item]), millpond.Producer[str, list[Item]]
+    )
+    await client.producer(key_serializer=int, value_serializer=dict).send("t", {"a": 1}, key=1)
+    await client.producer(value_serializer=Item | Price).send("t", Price(1))
+    assert_type(client.consumer("t", value_deserializer=str), millpond.Consumer[bytes | None, str | None])
+    assert_type((await anext(client.consumer("t", value_deserializer=list[Item]))).value, list[Item] | None)
+    await client.worker("t", group="g", value_deserializer=Item | Price).run(of_events)
     client.consumer("t", bufer_bytes=1)  # type: ignore[call-overload]  # a mistake
 
     assert_type(await client.producer().request("t", b""), bytes | None)

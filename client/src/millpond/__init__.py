@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from millpond.table import Table
     from millpond.transaction import Transaction
     from millpond.wire.durations import Backoff, Duration
-    from millpond.wire.errors import VersionConflict
+    from millpond.wire.errors import MillpondError, VersionConflict
     from millpond.wire.keys import ABSENT
     from millpond.worker import Message, Worker
 
@@ -53,6 +53,7 @@ __all__ = [
     "Json",
     "LazyTable",
     "Message",
+    "MillpondError",
     "Producer",
     "Record",
     "RecordBatch",
@@ -86,6 +87,7 @@ _AT_FIRST_USE = {
     "Entry": "millpond._core.keys.entries",
     "LazyTable": "millpond.lazy_table",
     "Message": "millpond.worker",
+    "MillpondError": "millpond.wire.errors",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",
     "RemoteFailure": "millpond.runner",

@@ -121,22 +121,22 @@ class Client(Delivering):
 
     @overload
     def producer(
-        self, *, key_serializer: Serializer[K], **options: Unpack[ProducerOptions]
-    ) -> Producer[K, bytes]: ...
+        self, *, key_serializer: Serializer[Key], **options: Unpack[ProducerOptions]
+    ) -> Producer[Key, bytes]: ...
 
     @overload
     def producer(
-        self, *, value_serializer: Serializer[V], **options: Unpack[ProducerOptions]
-    ) -> Producer[bytes, V]: ...
+        self, *, value_serializer: Serializer[Value], **options: Unpack[ProducerOptions]
+    ) -> Producer[bytes, Value]: ...
 
     @overload
     def producer(
         self,
         *,
-        key_serializer: Serializer[K],
-        value_serializer: Serializer[V],
+        key_serializer: Serializer[Key],
+        value_serializer: Serializer[Value],
         **options: Unpack[ProducerOptions],
-    ) -> Producer[K, V]: ...
+    ) -> Producer[Key, Value]: ...
 
     @shows_options_of(Producer)
     def producer(self, **options: Any) -> Producer[Any, Any]:

@@ -268,3 +268,41 @@ def test_keys_take_turns_by_a_flag_or_a_setting(cli: Cli, tmp_path: Path, is_set
         lines = working.communicate(timeout=60)[0].splitlines()
     assert len(lines) == 201
     assert lines.index(b"small 1") < 100
+
+
+TYPED = """
+from dataclasses import dataclass
+
+@dataclass
+class Paid:
+    id: int
+
+@dataclass
+class Shipped:
+    id: int
+
+Event = Paid | Shipped
+
+def show(message):
+    print(repr(message.key), message.value, message.is_last_attempt, flush=True)
+"""
+
+
+@pytest.mark.parametrize("pool", [(), ("--processes", "1")])
+def test_a_function_gets_the_given_types_and_no_retry_with_0(
+    cli: Cli, tmp_path: Path, pool: tuple[str, ...]
+) -> None:
+    (tmp_path / "jobs.py").write_text(TYPED)
+    topic = cli.topic()
+    cli.run("produce", topic, "--key", "ann", stdin=b'{"@type":"Shipped","id":7}\n')
+    options = ("--type", "jobs:Event", "--key-type", "str", "--retries", "0", "--no-follow", *pool)
+    with cli.start("work", topic, "jobs:show", "--group", topic, *options, directory=tmp_path) as working:
+        assert working.wait(timeout=60) == 0
+        assert working.stdout.read() == b"'ann' Shipped(id=7) True\n"
+
+
+def test_a_wrong_type_is_a_usage_error(cli: Cli) -> None:
+    words = ("work", "t", "json:dumps", "--group", "g", "--type")
+    assert "or MODULE:NAME" in cli.refusal(*words, "Order", status=2)
+    assert "cannot be used as a type" in cli.refusal(*words, "math:pi", status=2)
+    assert "either --json or --type" in cli.refusal(*words, "str", "--json", status=2)

@@ -1,7 +1,7 @@
 """Serializers and deserializers, which convert keys and values to bytes and back.
 
-Each is a callable with one argument; a Serde, which also gets a context; or the class of a model, which
-stands for its JSON. None, which means a tombstone or a missing key, is never passed to them.
+Each is a callable with one argument; a Serde, which also gets a context; or a type, which stands for a
+Serde (`type_serdes`). None, which means a tombstone or a missing key, is never passed to them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from millpond._core.type_serdes import ModelUnion, Text, serde_of, underlying_type
 from millpond._core.typed_json import Json, is_model, takes_bytes
 from millpond.wire.record import NO_HEADERS, Headers
 
@@ -47,27 +48,14 @@ class Serde(Protocol[T]):
         """Deserialize a key or value."""
 
 
-class _DataclassType(Protocol[T_co]):
+class _UnionType(Protocol[T_co]):
     @property
-    def __dataclass_fields__(self) -> Any: ...
-    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
+    def __args__(self) -> tuple[T_co, ...]: ...
 
 
-class _StructType(Protocol[T_co]):
-    @property
-    def __struct_fields__(self) -> Any: ...
-    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
-
-
-class _PydanticType(Protocol[T_co]):
-    @property
-    def __pydantic_validator__(self) -> Any: ...
-    def __call__(self, *args: Any, **kwargs: Any) -> T_co: ...
-
-
-# Not `type[T]`: a class such as `bytes` would then fit in two ways, and leave T undecided.
-Serializer = Callable[[T], bytes | None] | Serde[T] | _DataclassType[T] | _StructType[T] | _PydanticType[T]
-Deserializer = Callable[[bytes], T] | Serde[T] | type[T]
+# `bytes` fits in two ways, which leaves T undecided. So signatures use Key and Value, which have a default.
+Serializer = Callable[[T], bytes | None] | Serde[T] | type[T] | _UnionType[T]
+Deserializer = Callable[[bytes], T] | Serde[T] | type[T] | _UnionType[T]
 
 Encode = Callable[[Any, SerdeContext], bytes | None]
 Decode = Callable[[bytes, SerdeContext], Any]
@@ -75,26 +63,26 @@ Decode = Callable[[bytes, SerdeContext], Any]
 
 def encode_with(serializer: Serializer[Any], what: str) -> Encode:
     """Turn a serializer into one function. Raises TypeError, which names `what`, for anything else."""
-    if is_model(serializer):
-        if takes_bytes(serializer):
-            raise TypeError(
-                f"{what}= got a class that is made from bytes, so as a deserializer it would not read JSON; "
-                "pass millpond.Json(the class) for both"
-            )
-        return Json(serializer).encode
-    return _function_of(serializer, "encode", what)
+    given = underlying_type(serializer)
+    if is_model(given) and takes_bytes(given):
+        raise TypeError(
+            f"{what}= got a class that is made from bytes, so as a deserializer it would not read JSON; "
+            "pass millpond.Json(the class) for both"
+        )
+    return _function_of(serde_of(given) or given, "encode", what)
 
 
 def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
     """Turn a deserializer into one function. Raises TypeError as `encode_with` does."""
-    if is_model(deserializer) and not takes_bytes(deserializer):
-        return Json(deserializer).decode
-    return _function_of(deserializer, "decode", what)
+    given = underlying_type(deserializer)
+    parses_bytes = given is int or given is float  # these also read what JSON does not, such as b"007"
+    serde = None if parses_bytes else serde_of(given)
+    return _function_of(serde or given, "decode", what)
 
 
-def is_typed_json(decode: Decode) -> bool:
+def is_stateless(decode: Decode) -> bool:
     """Whether a result of `decode_with` is the SDK's own decoder, which keeps no state between records."""
-    return type(getattr(decode, "__self__", None)) is Json
+    return type(getattr(decode, "__self__", None)) in (Json, ModelUnion, Text)
 
 
 def _function_of(given: object, name: str, what: str) -> Callable[[Any, SerdeContext], Any]:

@@ -33,8 +33,9 @@ class Json(Generic[T]):
     an array of NumPy; or, if Pydantic is installed, anything else that its `TypeAdapter` takes. Values are
     checked in both directions. Raises TypeError for an annotation that JSON cannot follow.
 
-    A union of several models needs msgspec's tags, or a Pydantic model around it. Also use `Json` for a class
-    whose constructor takes only bytes, which would otherwise be called with the record's bytes.
+    Most annotations can be passed as a serializer without `Json`. Use it for strings in JSON's quotes, and
+    for a class whose constructor takes only bytes, which would otherwise be called with the record's bytes.
+    Inside `Json`, a union of several models needs msgspec's tags, or a Pydantic model around it.
     """
 
     @overload

@@ -28,7 +28,7 @@ from millpond._core.consumer.record_batch import (
     deserialize_record,
     open_batch,
 )
-from millpond._core.serdes import is_typed_json
+from millpond._core.serdes import is_stateless
 from millpond.wire.batch import declared_body_bytes
 from millpond.wire.errors import DeserializationError, MillpondError
 from millpond.wire.record import BadRecord, Record
@@ -118,7 +118,7 @@ class RecordReader(Generic[K, V]):
         revocation. The user's own deserializers may keep state, so they run when a batch is loaded instead.
         """
         decoders = filter(None, (self._reading.decode_key, self._reading.decode_value))
-        self._iterates_raw = all(map(is_typed_json, decoders))
+        self._iterates_raw = all(map(is_stateless, decoders))
 
     @property
     def finished(self) -> bool:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -20,6 +20,8 @@ from millpond.cli.values import Seconds, retries_of, worker_options
 
 if TYPE_CHECKING:
     from millpond import Client
+
+_BUILT_IN_TYPES: Final = {kind.__name__: kind for kind in (str, bytes, int, float, bool, dict, list)}
 
 
 @click.command("work", cls=Command)
@@ -40,8 +42,8 @@ if TYPE_CHECKING:
     "--retries",
     callback=retries_of,
     metavar="SECONDS,…",
-    help="Delays between attempts, such as 5,1m,1h; 3x means three retries with the default delays."
-    " Then a message is a dead letter.  [default: half a day in all]",
+    help="Delays between attempts, such as 5,1m,1h; 3x means three retries with the default delays,"
+    " and 0 none. Then a message is a dead letter.  [default: half a day in all]",
 )
 @click.option(
     "--on-start", metavar="MODULE:FUNCTION", help="Call this in each process, before its first message."
@@ -85,6 +87,14 @@ if TYPE_CHECKING:
 )
 @click.option("--json", "is_json", is_flag=True, help="Decode values as JSON into message.value.")
 @click.option(
+    "--type",
+    "value_type",
+    metavar="TYPE",
+    help="Decode values as this type: a built-in one such as str or dict, or MODULE:NAME for a class or an"
+    " alias such as `Event = Paid | Shipped`. A value that does not fit is a dead letter.",
+)
+@click.option("--key-type", metavar="TYPE", help="Decode keys as this type; see --type.")
+@click.option(
     "--follow/--no-follow",
     default=True,
     help="With --no-follow, exit once all current messages are done or wait for a retry.",
@@ -107,6 +117,8 @@ def command(
     log_jobs: bool,
     http: tuple[str, int] | None,
     is_json: bool,
+    value_type: str | None,
+    key_type: str | None,
     follow: bool,
     **options: Any,
 ) -> int:
@@ -119,13 +131,16 @@ def command(
     After Ctrl-C or SIGTERM, the worker finishes its current messages and exits.
 
     The command fails if the cluster is unreachable at the start, and waits through any later outage. For
-    worker options that have no flag, such as start or key_deserializer, write a program.
+    worker options that have no flag, such as start, write a program.
 
     Examples:
       millpond work emails mailer:send --group mailer --concurrency 20
       millpond work images thumbnails:make --group thumbnails --retries 10,60 --processes 4
       millpond work orders billing:add --group billing --json --order key
+      millpond work orders billing:add --group billing --type shop:Order --key-type str
     """
+    if is_json and value_type is not None:
+        raise click.UsageError("use either --json or --type")
     named = [None if each is None else _import_function(each) for each in (function, on_start, around)]
     log_beside_program(log_level, logs_jobs=log_jobs)
     _check_handler_usage(named[0])
@@ -145,6 +160,10 @@ def command(
     options |= {"retries": retries, "stop": None if follow else "end"}
     if is_json:
         options["value_deserializer"] = json.loads
+    if value_type is not None:
+        options["value_deserializer"] = _import_type(value_type, "--type")
+    if key_type is not None:
+        options["key_deserializer"] = _import_type(key_type, "--key-type")
 
     async def work(client: Client) -> None:
         async with client.worker(*topics, group=group, **options) as worker:
@@ -196,6 +215,22 @@ class _ProcessInitializer:
         hook = None if self.on_start is None else _import_function(self.on_start)
         log_beside_program(self.log_level, logs_jobs=self.logs_jobs)
         return None if hook is None else hook()
+
+
+def _import_type(text: str, flag: str) -> Any:
+    from millpond._core.serdes import decode_with  # noqa: PLC0415 - --help does not need it
+
+    if text in _BUILT_IN_TYPES:
+        return _BUILT_IN_TYPES[text]
+    module, _, name = text.partition(":")
+    if not (module and name):
+        raise click.UsageError(f"{flag} takes {', '.join(_BUILT_IN_TYPES)} or MODULE:NAME, not {text!r}")
+    found = import_named(module, name)
+    try:
+        decode_with(found, flag)
+    except (TypeError, NameError) as error:
+        raise click.UsageError(f"{text} cannot be used as a type: {error}") from None
+    return found
 
 
 def _import_function(function: str) -> Callable[..., Any]:

@@ -380,7 +380,7 @@ class DirectoryPort(RealPort):
         log's beginning. A cursor has the number of an open reading.
         """
         if cursor is None:
-            records = self._state.consume(GROUP, timeout=0)
+            records = iter(self._state.consume(GROUP, timeout=0))
         elif cursor[0] in self._readings:
             records = self._readings.pop(cursor[0])
         else:
