@@ -64,6 +64,22 @@ async def test_settings_partitions_trims_and_withdrawn_rights_are_followed(pair)
     assert await contents(pair.standby) == await contents(pair.source)
 
 
+async def test_a_prioritys_dead_letters_keep_their_own_retention_when_that_of_the_others_changes(pair):
+    admin = pair.source.admin
+    await admin.create_topic("t", partitions=1)
+    async with pair.source.producer() as producer:
+        for priority in ("normal", "high"):
+            await producer.send("t", b"x", priority=priority)
+    async with pair.source.worker("t", group="g", stop="end") as worker:
+        async for message in worker:
+            await message.reject("bad")
+    for retention_ms in (10**8, 10**9):
+        await admin.alter_topic("t.dlq", config={"retention_ms": retention_ms})
+        await admin.alter_topic("t.high.dlq", config={"retention_ms": -1})
+        await pair.mirror_once()
+        assert (await pair.standby.admin.describe_topic("t.high.dlq")).config["retention_ms"] == "-1"
+
+
 async def test_a_topic_that_is_made_anew_replaces_the_old_one(pair):
     await pair.source.admin.create_topic("t", partitions=2)
     await send(pair.source, "t", b"old", b"older")

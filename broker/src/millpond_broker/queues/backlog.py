@@ -30,6 +30,7 @@ from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.core.queues.dead_letter_retention import retention_extension
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.core.queues.settings import (
@@ -135,6 +136,8 @@ class Backlogs:
                     continue
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._record_worker_activity()
+                with suppress(MillpondError, TimeoutError):  # likewise
+                    await self._extend_dead_letter_retention()
                 self._warn_of_unattended()
                 await self._warn_of_old_letters()
 
@@ -206,6 +209,14 @@ class Backlogs:
         named = first_names(names)
         reason = f"{named}; after {UNATTENDED_DAYS} days, retention deletes what it has not handled"
         self._partitions.health_monitor.report(HealthProblemKind.QUEUE_UNATTENDED, reason=reason)
+
+    async def _extend_dead_letter_retention(self) -> None:
+        """Give the dead-letter topics led here a longer retention of `TOPIC.dlq` that they lack (rule Q8)."""
+        for partition in list(self._partitions):
+            if partition.leader is None:
+                continue
+            if (change := retention_extension(self._metadata.image, partition.topic_id)) is not None:
+                await self._metadata.propose(change)
 
     async def _warn_of_old_letters(self) -> None:
         """Report the dead letters that the default retention is going to delete."""

@@ -31,7 +31,8 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
-from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS, TOGETHER_MAX, Letter, Letters
+from millpond_broker.core.queues.dead_letter_retention import initial_retention
+from millpond_broker.core.queues.pending_dead_letters import TOGETHER_MAX, Letter, Letters
 from millpond_broker.core.queues.progress import LetterProducer
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -121,7 +122,7 @@ class DeadLetters:
                 partitions=1,
                 replicas=None,
                 min_insync=None,
-                config={"retention_ms": str(RETENTION_MS)},
+                config=initial_retention(image, source.topic_id),
             )
             try:
                 await self._metadata.propose(owned_by(image, command, source.topic_id))

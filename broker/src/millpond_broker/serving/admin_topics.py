@@ -36,6 +36,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
+from millpond_broker.core.queues.dead_letter_retention import retention_changes
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.replication import deletion
@@ -200,9 +201,11 @@ class Topics:
             )
             with _report_unknown_topic_by_name(name):
                 await self._metadata.propose(changed)
-            for companion in list(companions_of(self._metadata.image, topic)):
+            image = self._metadata.image
+            inherited = [passed_on(companion, changed) for companion in companions_of(image, topic)]
+            for change in (*inherited, *retention_changes(image, changed)):
                 with suppress(UnknownTopic):  # deleted meanwhile
-                    await self._metadata.propose(passed_on(companion, changed))
+                    await self._metadata.propose(change)
         if partitions is not None:
             with _report_unknown_topic_by_name(name):
                 await self._add_partitions(topic.topic_id, partitions, admit)

@@ -26,6 +26,7 @@ from millpond_broker.core.metadata import topics
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ID_BYTES, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
+from millpond_broker.core.queues.dead_letter_retention import retention_changes
 
 PARTITIONS: Final = 3
 """The number of partitions of a new topic if the file gives none, as in `millpond topic create`."""
@@ -113,6 +114,7 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
             after = topics.set_topic_config(plan.image, 0, passed_on(companion, command))[0]
             keys = _lowered(companion.config, after.topics[companion.topic_id].config)
             lowers += tuple(f"{key} of {companion.name}" for key in keys if key not in lowers)
+        lowers += _lowered_for_priorities(plan.image, command, lowers)
         plan.add(
             topic.place,
             [Change("change", "topic", name, details, lowers)],
@@ -150,8 +152,24 @@ def plan_dead_letters(plan: Plan, name: str, settings: Settings) -> None:
         await client.admin.alter_topic(letters, config=wanted)
 
     lowers = _lowered(TopicConfig.parse(now), TopicConfig.parse(wanted)) if exists else ()
+    image = tried[0]
+    command = SetTopicConfig(image.topic_ids[letters], tuple(wanted.items()), ())
+    lowers += _lowered_for_priorities(image, command, lowers)
     change = Change("change", "dead letters", f"of {name}", details_of(now, wanted, _show), lowers)
     plan.add(settings.place, [change], tried, send)
+
+
+def _lowered_for_priorities(
+    image: MetadataImage, command: SetTopicConfig, reported: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Return what else a change of `TOPIC.dlq` lowers in the dead-letter topics of the priorities."""
+    lowers: list[str] = []
+    for change in retention_changes(image, command):
+        before = image.topics[change.topic_id]
+        after = topics.set_topic_config(image, 0, change)[0].topics[change.topic_id]
+        keys = _lowered(before.config, after.config)
+        lowers += (f"{key} of {before.name}" for key in keys if key not in reported)
+    return tuple(lowers)
 
 
 def _lowered(before: TopicConfig, after: TopicConfig) -> tuple[str, ...]:

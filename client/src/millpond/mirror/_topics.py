@@ -19,6 +19,7 @@ from millpond._transport.backup.restoring import Bounds
 from millpond._transport.connection import Connection
 from millpond.backup._installing import create_topic, replication_for
 from millpond.mirror._staging import Staging, now_ms
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, UnknownTopic
 from millpond.wire.names import is_reserved_name
 from millpond.wire.origins import request_for_copy
@@ -100,6 +101,8 @@ class Topics:
             topic = wanted[name]
             owner = next(owners_of(ids, name), None)
             is_passed_on = owner in changed  # a companion inherits the changes of its owner
+            if name.endswith(DEAD_LETTERS):  # a priority's dead letters also inherit from TOPIC.dlq
+                is_passed_on |= any(each + DEAD_LETTERS in changed for each in owners_of(ids, name))
             if not is_passed_on and only is not None and name not in only:
                 continue
             placed_copy, _ = head.placed.get(name, ("", ""))
