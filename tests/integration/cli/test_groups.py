@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import millpond.sync
 from tests.support.cli import Cli
 
 
@@ -28,10 +29,13 @@ def test_a_group_is_listed_moved_and_deleted(cli: Cli) -> None:
     assert topic in cli.text("group", "ls")
     reset = ("group", "reset-offsets", topic, "--topic", topic)
     assert cli.json(*reset, "--to", "beginning", "--dry-run") == [
-        {"group": topic, "topic": topic, "partition": 0, "offset": 0, "dry_run": True}
+        {"group": topic, "topic": topic, "partition": 0, "offset": 0, "dry_run": True, "old_offset": 3}
     ]
     assert cli.text("consume", topic, "--group", topic) == ""
-    assert cli.text(*reset, "--shift", "-1").split() == ["PARTITION", "OFFSET", "0", "2"]
+    assert (
+        cli.text(*reset, "--shift", "-1").split()
+        == "PARTITION OLD-OFFSET NEW-OFFSET CHANGE 0 3 2 replays 1".split()
+    )
     assert cli.text("consume", topic, "--group", topic) == "c\n"
     assert "one of --to and --shift" in cli.refusal(*reset, status=2)
     assert cli.text("group", "delete", topic) == f"deleted group {topic}\n"
@@ -40,3 +44,24 @@ def test_a_group_is_listed_moved_and_deleted(cli: Cli) -> None:
     )
     both = ("consume", topic, "--group", topic, "--partition", "0")
     assert "--group excludes --partition" in cli.refusal(*both, status=2)
+
+
+def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli) -> None:
+    topic = cli.topic()
+    reset = ("group", "reset-offsets", topic, "--topic", topic, "--to")
+    with millpond.sync.connect(cli.bootstrap) as client, client.producer() as producer:
+        for priority in ("normal", "high"):
+            producer.send(topic, b"read", priority=priority)
+        with client.consumer(topic, f"{topic}.high", group=topic, commit="manual") as consumer:
+            next(consumer), next(consumer)
+            consumer.commit()
+            producer.send(topic, b"unread")
+            preview = cli.run(*reset, "99", "--dry-run")
+        client.admin.alter_queue(topic, "mailers", lease=60)
+        assert b"skips 1\ndry run" in preview.stdout
+        for note in ("99 is outside 1 partition", f"not reset: {topic}.high", "1 active member"):
+            assert note in preview.stderr.decode()
+        assert "the time 2023-11-14T22:13:20Z" in cli.refusal(*reset, "1700000000")
+        assert "is in the future" in cli.refusal(*reset, "2200-01-01", status=2)
+        assert "is a work queue" in cli.refusal(*reset[:2], "mailers", *reset[3:], "end")
+        assert [each.committed for each in client.admin.describe_group(topic).offsets] == [1, 1]

@@ -52,7 +52,7 @@ def test_a_queue_is_described_and_its_dead_letters_are_redriven(cli: Cli) -> Non
     redrive = ("queue", "redrive", topic, "--reason", "address")
     assert cli.text(*redrive, "--dry-run") == "1 message would be redriven\n"
     assert cli.json(*redrive) == [{"topic": topic, "redriven": 1, "dry_run": False}]
-    assert cli.text("queue", "purge", topic) == "purged 2 messages\n", "the redriven one is ready, too"
+    assert cli.run("queue", "purge", topic).stdout == b"purged 2 messages\n", "the redriven one is ready, too"
 
 
 def test_the_list_shows_what_workers_brought(cli: Cli) -> None:

@@ -203,11 +203,12 @@ def test_consume_begins_at_the_given_position(cli: Cli) -> None:
     assert consumed(cli, topic, "--from", "1970-01-01T00:00:06.5Z") == b"7\n8\n9\n"
     assert consumed(cli, topic, "--from", "-1h") == b""
     assert cli.json("topic", "trim", topic, "--before", "1970-01-01T00:00:08Z") == [
-        {"topic": topic, "partition": 0, "log_start": 8}
+        {"topic": topic, "partition": 0, "log_start": 8, "deleted": 8, "remaining": 2}
     ]
     assert consumed(cli, topic) == b"8\n9\n"
     assert (
-        cli.text("topic", "trim", topic, "--before", "end") == "PARTITION  LOG-START\n        0         10\n"
+        cli.text("topic", "trim", topic, "--before", "end")
+        == "PARTITION  LOG-START  DELETED  REMAINING\n        0         10        2          0\n"
     )
 
 

@@ -48,6 +48,15 @@ def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     return dead_letters_of(tiers(topic, known), known)
 
 
+def related_topics(topic: str, known: Mapping[str, TopicView]) -> list[str]:
+    """A topic's priority and dead-letter topics; for `TOPIC.dlq`, its priorities' dead-letter topics."""
+    if topic.endswith(DEAD_LETTERS):
+        names = dead_letters(topic.removesuffix(DEAD_LETTERS), known)
+    else:
+        names = [*tiers(topic, known), *dead_letters(topic, known)]
+    return [name for name in names if name != topic]
+
+
 def topics_of(topics: Sequence[str], priority: str, known: Mapping[str, TopicView]) -> list[str]:
     """The existing topics with this priority, in the order of `topics`."""
     if priority == "normal":

@@ -42,7 +42,14 @@ from millpond.admin.transactions import TransactionAdmin
 from millpond.schedules import ScheduleAdmin
 from millpond.wire.as_dict import dict_of
 from millpond.wire.durations import Duration
-from millpond.wire.errors import Forbidden, InvalidConfig, MillpondError, TopicExists, UnknownTopic
+from millpond.wire.errors import (
+    Forbidden,
+    InvalidConfig,
+    MillpondError,
+    OffsetOutOfRange,
+    TopicExists,
+    UnknownTopic,
+)
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
@@ -314,7 +321,8 @@ class Admin(
 
         Returns the new log start of each partition. A log that already starts after `before` does not change.
         The deletion stops at the first open transaction, and is durable when the call returns. Raises
-        OffsetOutOfRange for an offset past the high watermark.
+        OffsetOutOfRange, and deletes nothing, for an offset past the high watermark of any of the partitions.
+        Priority topics, dead letters and scheduled messages are not trimmed.
         """
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
@@ -322,6 +330,8 @@ class Admin(
         numbers = _checked_partitions(topic, None if partition is None else [partition])
         if isinstance(before, int) and not isinstance(before, bool):
             offsets = dict.fromkeys(numbers, before)
+            if len(numbers) > 1:  # brokers check a partition only after they have trimmed the earlier ones
+                await self._check_all_reach(topic, before, deadline)
         else:
             found = await self._offsets_at(topic, numbers, before, deadline)
             offsets = {key.partition: offset for key, offset in found.items()}
@@ -549,6 +559,19 @@ class Admin(
             if not error.retriable:
                 raise
             return {}
+
+    async def _check_all_reach(self, topic: TopicView, offset: int, deadline: Deadline) -> None:
+        """Raise OffsetOutOfRange if the offset is past the high watermark of any partition."""
+        questions = [OffsetQuestion(topic, it, uncommitted=True) for it in range(len(topic.partitions))]
+        for key, log in sorted((await list_offsets(self._connection, questions, deadline)).items()):
+            if offset > log.high_watermark:
+                raise OffsetOutOfRange(
+                    topic=key.topic,
+                    partition=key.partition,
+                    offset=offset,
+                    log_start=log.log_start,
+                    log_end=log.high_watermark,
+                )
 
     async def _offsets_at(
         self, topic: TopicView, partitions: Iterable[int], at: int | datetime | str, deadline: Deadline

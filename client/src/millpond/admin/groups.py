@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import chain
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
+from millpond._core.mistaken_times import time_resembling
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
@@ -101,6 +102,16 @@ class GroupDescription(AsDict):
     offsets: tuple[GroupOffset, ...]
 
 
+class _Reset(NamedTuple):
+    """The outcome of a reset. `old` is None where the group had no offset."""
+
+    old: dict[TopicPartition, int | None]
+    new: dict[TopicPartition, int]
+    members: int
+    topics: frozenset[str]
+    """The topics in which the group had offsets."""
+
+
 class GroupAdmin:
     """Describes and changes consumer groups. Every call takes a `timeout` in seconds."""
 
@@ -164,9 +175,26 @@ class GroupAdmin:
         """Reset the offsets of a group without members: to an offset, a time, the beginning or the end, or
         forward by `shift` records (back, if it is negative). Offsets outside the log are clamped to it.
 
-        Returns the new offsets; with `dry_run` nothing is changed. Raises UnknownGroup and UnknownTopic, and
-        GroupNotEmpty, which names members that have to be stopped first.
+        Returns the new offsets. With `dry_run` nothing is changed, and the group may have members. Raises
+        UnknownGroup and UnknownTopic; GroupNotEmpty, which names members that have to be stopped first; and
+        InvalidRequest for an offset that is past the end of every partition and looks like a time.
         """
+        reset = await self._reset(
+            group, topic, to=to, shift=shift, partitions=partitions, dry_run=dry_run, timeout=timeout
+        )
+        return reset.new
+
+    async def _reset(
+        self,
+        group: str,
+        topic: str,
+        *,
+        to: int | datetime | Literal["beginning", "end"] | None,
+        shift: int | None,
+        partitions: Sequence[int] | None,
+        dry_run: bool,
+        timeout: Duration | None = None,
+    ) -> _Reset:
         if (to is None) == (shift is None):
             raise TypeError("reset_offsets() takes exactly one of to= and shift=")
         if isinstance(to, str) and to not in ("beginning", "end"):
@@ -179,7 +207,7 @@ class GroupAdmin:
         for partition in partitions or ():
             check_partition(view, partition)
         found = await self._ask_coordinator("Describe", group, deadline)
-        if found.members:
+        if found.members and not dry_run:
             members = ", ".join(f"{each.client_id} at {each.address}" for each in found.members[:5])
             more = f" and {len(found.members) - 5} more" if len(found.members) > 5 else ""
             raise GroupNotEmpty(group=group, members=f"{members}{more}")
@@ -197,6 +225,7 @@ class GroupAdmin:
                 _asked_from(each, committed.get(each.partition))._replace(shift=records) for each in questions
             ]
         answers = await list_offsets(self._connection, questions, deadline)
+        _check_not_a_time(to, topic, answers)
         offsets = {
             key: _reset_target_offset(answer, to, shift, committed.get(key.partition))
             for key, answer in answers.items()
@@ -207,7 +236,15 @@ class GroupAdmin:
                 for key, offset in offsets.items()
             }
             await calls.reset_offsets(self._connection, group, view, wanted, deadline)
-        return dict(sorted(offsets.items()))
+        read_ids = {each.topic_id for each in found.offsets}
+        return _Reset(
+            old={key: _resumed_at(committed.get(key.partition), answers[key]) for key in offsets},
+            new=dict(sorted(offsets.items())),
+            members=len(found.members),
+            topics=frozenset(
+                it.name for it in self._connection.view.topics.values() if it.topic_id in read_ids
+            ),
+        )
 
     async def delete_group(self, group: str, *, timeout: Duration | None = None) -> None:
         """Delete a group without members, and its offsets. Raises UnknownGroup and GroupNotEmpty."""
@@ -302,6 +339,17 @@ def _lag_in_records(end: OffsetAnswer, next_offset: int) -> int:
     if end.waiting_records is not None:
         return end.waiting_records
     return max(0, end.high_watermark - max(end.log_start, next_offset))
+
+
+def _check_not_a_time(to: object, topic: str, logs: Mapping[TopicPartition, OffsetAnswer]) -> None:
+    """Reject a time that was given as an offset: clamping it would skip every unread record."""
+    if not isinstance(to, int) or any(to <= log.log_end for log in logs.values()):
+        return
+    if time := time_resembling(to):
+        raise InvalidRequest(
+            reason=f"offset {to} is past the end of {topic} and looks like a time, so nothing was changed;"
+            f" reset to the time {time}, or to 'end' to skip all records"
+        )
 
 
 def _reset_target_offset(

@@ -10,12 +10,12 @@ import click
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.cli.values import TIMES, as_time, position
+from millpond.cli.values import TIMES, check_not_future, position
+from millpond.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from millpond.admin.groups import GroupDescription, GroupListing, HeldUp
+    from millpond.admin.groups import GroupDescription, GroupListing, HeldUp, _Reset
     from millpond.client import Client
-    from millpond.wire.record import TopicPartition
 
 
 class GroupGroup(CommandGroup):
@@ -114,7 +114,7 @@ def _describe_blocking_transaction(held_up: HeldUp) -> str:
     help="Where the group continues.",
 )
 @click.option("--shift", type=int, metavar="N", help="Continue N records later, or with -N earlier.")
-@click.option("--dry-run", is_flag=True, help="Print the new offsets and change nothing.")
+@click.option("--dry-run", is_flag=True, help="Print the offsets and change nothing. Members may be running.")
 @common
 def reset_offsets(
     common: CommonOptions,
@@ -128,7 +128,8 @@ def reset_offsets(
 ) -> None:
     """Move the offsets of GROUP, to replay or skip records. Its members have to be stopped first.
 
-    An offset outside the log is moved to the log's beginning or end.
+    Prints the old and new offsets. An offset outside the log is moved to the log's beginning or end. A time
+    in the future is rejected, and so is an offset past the end that looks like a time.
 
     Examples:
       millpond group reset-offsets billing --topic orders --to beginning
@@ -137,21 +138,55 @@ def reset_offsets(
     """
     if (to is None) == (shift is None):
         raise click.UsageError("give one of --to and --shift")
+    check_not_future(to, "--to")
 
-    async def work(client: Client) -> dict[TopicPartition, int]:
-        return await client.admin.reset_offsets(
-            group, topic, to=to, shift=shift, partitions=partition or None, dry_run=dry_run
-        )
+    async def work(client: Client) -> tuple[_Reset, list[str]]:
+        from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
 
-    offsets = with_client(common, work)
-    if isinstance(to, int) and to > max(offsets.values(), default=0) and (time := as_time(to)):
-        say(f"millpond: {topic} ends before offset {to}; if you mean a time, write --to {time}")
-    if not common.as_objects:
-        print_table(("PARTITION", "OFFSET"), [(key.partition, offset) for key, offset in offsets.items()])
-        return
-    for key, offset in offsets.items():
-        row: dict[str, Any] = {"group": group, "topic": topic, "partition": key.partition, "offset": offset}
-        common.print_object({**row, "dry_run": dry_run})
+        try:
+            reset = await client.admin._reset(  # noqa: SLF001 - the public call returns only the new offsets
+                group, topic, to=to, shift=shift, partitions=partition or None, dry_run=dry_run
+            )
+        except InvalidRequest:
+            if any(queue.group == group for queue in await client.admin.list_queues(topic)):
+                advice = "use `millpond queue replay` or `millpond queue purge`"
+                raise click.ClickException(
+                    f"{group!r} is a work queue, which has no offsets; {advice}"
+                ) from None
+            raise
+        return reset, related_topics(topic, client.connection.view.topics)
+
+    reset, related = with_client(common, work)
+    rows = [(key.partition, reset.old[key], offset) for key, offset in reset.new.items()]
+    if common.as_objects:
+        for number, old, new in rows:
+            row: dict[str, Any] = {"group": group, "topic": topic, "partition": number, "offset": new}
+            common.print_object({**row, "dry_run": dry_run, "old_offset": old})
+    else:
+        columns = ("PARTITION", "OLD-OFFSET", "NEW-OFFSET", "CHANGE")
+        print_table(columns, [(number, old, new, _describe_move(old, new)) for number, old, new in rows])
+        if dry_run:
+            print("dry run: nothing was changed")
+    _print_reset_notes(reset, topic, to, related)
+
+
+def _describe_move(old: int | None, new: int) -> str | None:
+    if old is None or old == new:
+        return None
+    return f"skips {new - old:,}" if new > old else f"replays {old - new:,}"
+
+
+def _print_reset_notes(reset: _Reset, topic: str, to: object, related: list[str]) -> None:
+    """Say where a reset differs from what the user may expect."""
+    if isinstance(to, int) and (clamped := sum(offset != to for offset in reset.new.values())):
+        say(f"millpond: offset {to} is outside {counted(clamped, 'partition')}; using the nearest offset")
+    if reset.topics and topic not in reset.topics:
+        say(f"millpond: the group had no offsets in {topic}, only in {', '.join(sorted(reset.topics))}")
+    for name in related:
+        if name in reset.topics:
+            say(f"millpond: not reset: {name}, which the group also reads; repeat with --topic {name}")
+    if reset.members:
+        say(f"millpond: stop the group's {counted(reset.members, 'active member')} before the reset")
 
 
 @command.command("delete")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from millpond._core.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
+from millpond.cli import leftovers
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.records import json_of, json_of_headers
@@ -464,15 +465,25 @@ def purge(
 ) -> None:
     """Discard messages from a queue without processing them. Other groups still get them.
 
+    It covers all priorities. It names what it leaves, such as dead letters and scheduled messages, and how to
+    remove that.
+
     Examples:
       millpond queue purge emails --dry-run
       millpond queue purge emails --state dead --reason "no such address"
     """
+    dry_run = only.pop("dry_run")
+    is_whole = message_id is None and all(value is None for value in only.values())
+    purged_states = STATES[:-1] if only["state"] is None else (only["state"],)
+    # After a dry run, the counts of those states still include the messages that would be purged.
+    states = tuple(state for state in STATES if not (dry_run and state in purged_states))
 
-    async def work(client: Client, group: str) -> int:
-        return await client.admin.purge(topic, group, id=message_id, **only)
+    async def work(client: Client, group: str) -> None:
+        count = await client.admin.purge(topic, group, id=message_id, dry_run=dry_run, **only)
+        _print_count(common, topic, "purged", count, dry_run=dry_run)
+        await leftovers.report(leftovers.after_purge(client, topic, group, states, is_whole=is_whole))
 
-    _print_count(common, topic, "purged", _with_queue(common, topic, group, work), dry_run=only["dry_run"])
+    _with_queue(common, topic, group, work)
 
 
 @command.command("pause")

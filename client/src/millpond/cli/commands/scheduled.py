@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 import click
 
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import print_table
+from millpond.cli.output import counted, print_table
 from millpond.cli.records import json_of
 from millpond.cli.session import CommonOptions, common, with_client
 
 if TYPE_CHECKING:
     from millpond.client import Client
     from millpond.schedules import ScheduledMessage
+
+_PAGE = 100
+"""How many messages `cancel --all` cancels concurrently."""
 
 
 class ScheduledGroup(CommandGroup):
@@ -73,14 +77,27 @@ def list_scheduled(common: CommonOptions, topic: str, *, limit: int) -> None:
 
 @command.command("cancel")
 @click.argument("topic")
-@click.argument("id")
+@click.argument("id", required=False)
+@click.option(
+    "--all", "everything", is_flag=True, help="Cancel all of the topic's, including recurring ones."
+)
 @common
-def cancel(common: CommonOptions, topic: str, id: str) -> None:  # noqa: A002 - the argument's name
+def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: bool) -> None:  # noqa: A002 - the argument's name
     """Cancel the message with this ID. The exit status is 1 if it was already sent, or does not exist.
 
     Examples:
       millpond scheduled cancel emails nightly-report
+      millpond scheduled cancel emails --all
     """
+    if everything == (id is not None):
+        raise click.UsageError("give one of ID and --all")
+    if id is None:
+        count = with_client(common, lambda client: _cancel_all(client, topic))
+        if common.as_objects:
+            common.print_object({"topic": topic, "count": count})
+        else:
+            print(f"cancelled {counted(count, 'scheduled message')}")
+        return
 
     async def work(client: Client) -> bool:
         async with client.producer() as producer:
@@ -93,3 +110,15 @@ def cancel(common: CommonOptions, topic: str, id: str) -> None:  # noqa: A002 - 
         print(f"cancelled {id}")
     if not is_cancelled:
         raise click.ClickException(f"{topic} has no scheduled message {id!r}, or it has been sent")
+
+
+async def _cancel_all(client: Client, topic: str) -> int:
+    """Cancel a topic's scheduled messages page by page, and return their number."""
+    count = 0
+    async with client.producer() as producer:
+        while True:
+            page = await client.admin.list_scheduled(topic, limit=_PAGE)
+            cancelled = sum(await asyncio.gather(*(producer.cancel(topic, each.id) for each in page)))
+            count += cancelled
+            if len(page) < _PAGE or not cancelled:
+                return count

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from millpond.cli import leftovers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.cli.values import TIMES, position, settings_of
-from millpond.wire.names import BROKER_ID_MAX
+from millpond.cli.values import TIMES, check_not_future, position, settings_of
+from millpond.wire.names import BROKER_ID_MAX, is_reserved_name
 
 if TYPE_CHECKING:
     from millpond._transport.admin.topics import CompactedPartition
@@ -172,18 +173,28 @@ def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
 def delete(common: CommonOptions, name: str) -> None:
     """Delete the topic NAME and all of its records, permanently.
 
+    Its priority topics, dead letters and scheduled messages are deleted with it.
+
     Examples:
       millpond topic delete orders
     """
 
-    async def work(client: Client) -> None:
-        await client.admin.delete_topic(name)
+    async def work(client: Client) -> tuple[list[str], list[str]]:
+        from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
 
-    with_client(common, work)
+        related = related_topics(name, client.connection.view.topics)
+        await client.admin.delete_topic(name)
+        left = [each for each in related if each in client.connection.view.topics]
+        return [each for each in related if each not in left], left
+
+    deleted, left = with_client(common, work)
     if common.as_objects:
         common.print_object({"name": name, "deleted": True})
     else:
-        print(f"deleted topic {name}")
+        for each in (name, *deleted):
+            print(f"deleted topic {each}")
+    for each in left:
+        say(here(f"millpond: not deleted: {each}; to delete: millpond topic delete {each}{{b}}"))
 
 
 @command.command("alter")
@@ -355,21 +366,37 @@ def trim(
 ) -> None:
     """Delete the oldest records of the topic NAME, permanently.
 
-    Prints the offset at which each partition begins now.
+    Prints the offset at which each partition begins now, and how many offsets were deleted and remain.
+    Priority topics, dead letters and scheduled messages are not trimmed: the command names those that it
+    leaves, and how to remove them. A time in the future is rejected.
 
     Examples:
       millpond topic trim orders --before 1000 --partition 0
       millpond topic trim orders --before -7d
       millpond topic trim orders --before 2026-11-21T08:00:00Z
     """
+    check_not_future(before, "--before")
 
-    async def work(client: Client) -> dict[int, int]:
-        return await client.admin.trim_topic(name, before=before, partition=partition)
+    async def work(client: Client) -> None:
+        old = await client.admin.describe_topic(name)
+        _print_trim(common, old, await client.admin.trim_topic(name, before=before, partition=partition))
+        if not is_reserved_name(name):
+            await leftovers.report(leftovers.after_trim(client, name, before))
 
-    log_starts = sorted(with_client(common, work).items())
+    with_client(common, work)
+
+
+def _print_trim(common: CommonOptions, old: TopicDescription, log_starts: dict[int, int]) -> None:
+    logs = dict(enumerate(old.partitions))
+    rows = []
+    for number, start in sorted(log_starts.items()):
+        log = logs.get(number)
+        deleted = remaining = None
+        if log is not None and log.log_start is not None and log.high_watermark is not None:
+            deleted, remaining = start - log.log_start, max(0, log.high_watermark - start)
+        rows.append({"partition": number, "log_start": start, "deleted": deleted, "remaining": remaining})
     if not common.as_objects:
-        print_table(("PARTITION", "LOG-START"), log_starts)
+        print_table(("PARTITION", "LOG-START", "DELETED", "REMAINING"), [list(row.values()) for row in rows])
         return
-    for number, log_start in log_starts:
-        row: dict[str, Any] = {"topic": name, "partition": number, "log_start": log_start}
-        common.print_object(row)
+    for row in rows:
+        common.print_object({"topic": old.name, **row})

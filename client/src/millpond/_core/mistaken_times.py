@@ -1,0 +1,22 @@
+"""Recognises a time that was given where an offset is expected."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final
+
+_SECONDS: Final = range(1_100_000_000, 2**31 - 1)
+"""The years 2004 to 2038. This leaves out the numbers that programs use for "the end": 10**9, 2**31 - 1."""
+_DATES: Final = range(2004_01_01, 2100_01_01)
+
+
+def time_resembling(offset: int) -> str | None:
+    """Return the ISO 8601 form of a number that looks like a Unix time (s, ms, µs or ns) or like YYYYMMDD."""
+    for per_second in (1, 10**3, 10**6, 10**9):
+        if offset // per_second in _SECONDS:
+            return f"{datetime.fromtimestamp(offset // per_second, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    if offset in _DATES:
+        with suppress(ValueError):
+            return f"{datetime.fromisoformat(str(offset)):%Y-%m-%d}"
+    return None

@@ -1,0 +1,77 @@
+"""Commands that delete check first, and the commands that they suggest remove what they have left."""
+
+from __future__ import annotations
+
+import shlex
+
+import millpond.sync
+from tests.support.cli import Cli
+
+
+def mixed_topic(cli: Cli, scheduled: int) -> str:
+    """A queue with a dead letter, a ready message in two priorities, and scheduled messages."""
+    topic = cli.topic()
+    with millpond.sync.connect(cli.bootstrap) as client, client.producer() as producer:
+        producer.send(topic, b"bad", priority="high")
+        with client.worker(topic, group="mailers", stop="end") as worker:
+            worker.run(lambda message: message.reject("no address"))
+        for priority in ("normal", "high"):
+            producer.send(topic, b"ready", priority=priority)
+        for _ in range(scheduled):
+            producer.schedule(topic, b"later", delay=3600, priority="low")
+    return topic
+
+
+def follow_advice(cli: Cli, *words: str) -> list[str]:
+    """Run a command and then those that it suggests. Return what it said it had left."""
+    lines = cli.run(*words).stderr.decode().splitlines()
+    for line in lines:
+        cli.run(*shlex.split(line.rpartition(": millpond ")[2]))
+    return [line.removeprefix("millpond: ").partition(";")[0] for line in lines]
+
+
+def test_trim_names_priorities_dead_letters_and_scheduled_messages(cli: Cli) -> None:
+    topic = mixed_topic(cli, scheduled=101)
+    trim = ("topic", "trim", topic, "--before")
+    assert b".high" not in cli.run(*trim, "-1d").stderr, "no record there is that old"
+    assert follow_advice(cli, *trim, "end") == [
+        f"not trimmed: 2 records in {topic}.high",
+        f"not trimmed: 1 dead letter in {topic}.high.dlq",
+        "not trimmed: 101 scheduled messages",
+    ]
+    assert follow_advice(cli, *trim, "end") == []
+
+
+def test_purge_names_unmatched_dead_and_scheduled_messages(cli: Cli) -> None:
+    topic = mixed_topic(cli, scheduled=1)
+    assert b"ready" not in cli.run("queue", "purge", topic, "--dry-run").stderr
+    assert follow_advice(cli, "queue", "purge", topic, "--limit", "1") == [
+        "not purged: 1 ready message",
+        "not purged: 1 dead message",
+        "not purged: 1 scheduled message",
+    ]
+    assert follow_advice(cli, "queue", "purge", topic) == ["purged messages stay in the topic"]
+
+
+def test_delete_names_what_goes_with_the_topic_and_what_stays(cli: Cli) -> None:
+    topic = mixed_topic(cli, scheduled=0)
+    cli.run("topic", "create", f"{topic}.dlq")
+    done = cli.run("topic", "delete", topic)
+    assert done.stdout.decode().split()[2::3] == [topic, f"{topic}.high", f"{topic}.high.dlq"]
+    assert f"not deleted: {topic}.dlq" in done.stderr.decode()
+
+
+def test_a_rejected_trim_deletes_nothing(cli: Cli) -> None:
+    topic = cli.topic(partitions=2)
+    cli.run("produce", topic, "--partition", "0", stdin=b"kept\n")
+    assert f"{topic}-1 has no offset 1" in cli.refusal("topic", "trim", topic, "--before", "1")
+    assert "is in the future" in cli.refusal("topic", "trim", topic, "--before", "2200-01-01", status=2)
+    assert cli.text("consume", topic) == "kept\n"
+
+
+def test_apply_asks_before_it_shortens_the_retention_of_a_prioritys_dead_letters(cli: Cli, tmp_path) -> None:
+    topic = mixed_topic(cli, scheduled=0)
+    file = tmp_path / "cluster.yaml"
+    file.write_text(f"topics:\n  {topic}:\n    dead_letters:\n      retention_ms: 1d\n")
+    done = cli.run("apply", str(file), status=1)
+    assert f"retention_ms of {topic}.high.dlq" in (done.stdout + done.stderr).decode()
