@@ -222,10 +222,13 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
                 raise
             is_complete = False
         names = sorted(name for name in known if not is_reserved_name(name)) if topics else ()
-        queue_figures = tuple(_queue_figures(each, of_queues[each.topic, each.group]) for each in listed)
-        group_figures = tuple(_group_figures(each, of_groups.get(each.group)) for each in consumers)
         # Nobody reports the share of a partition without a leader.
         is_led = all(each.leader is not None for topic in known.values() for each in topic.partitions)
+        queue_figures = tuple(
+            _queue_figures(each, of_queues[each.topic, each.group], is_complete=is_complete and is_led)
+            for each in listed
+        )
+        group_figures = tuple(_group_figures(each, of_groups.get(each.group)) for each in consumers)
         return Figures(
             topics=tuple(
                 _topic_figures(known[name], owner_of(name, known), of_topics[name]) for name in names
@@ -365,13 +368,15 @@ def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> Topic
     )
 
 
-def _queue_figures(queue: QueueListing, shares: Sequence[Any]) -> QueueFigures:
+def _queue_figures(queue: QueueListing, shares: Sequence[Any], *, is_complete: bool) -> QueueFigures:
     reasons: Counter[str] = Counter()
     for each in shares:
         reasons.update(each.reasons)
     dead = sum(each.dead for each in shares)
     # `dead` still counts dead letters that were deleted from their topic, but `dead_max` does not.
-    if any(each.has_deleted_letters for each in shares) and all(each.HasField("dead_max") for each in shares):
+    is_trimmed = any(each.has_deleted_letters for each in shares)
+    are_all_counted = is_complete and queue.settings.dead_letter  # so missing letters went with their topic
+    if (is_trimmed or are_all_counted) and all(each.HasField("dead_max") for each in shares):
         dead = min(dead, sum(each.dead_max for each in shares))
     return QueueFigures(
         topic=queue.topic,

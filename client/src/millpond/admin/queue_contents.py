@@ -180,8 +180,13 @@ class QueueContents(QueueAdmin):
             counts["dead_max"] += answer.dead_here - (_unsettled_count(answer) if key.topic in dead else 0)
             reasons.update(answer.reasons)
         has_deleted = any(answer.trimmed for key, answer in found.items() if key.topic in dead)
-        if has_deleted and all(answer.HasField("dead_here") for answer in found.values()):
+        # A queue that keeps no dead letters counts the messages that it has dropped.
+        lacks_letters = queue.settings.dead_letter and counts["dead"] > counts["dead_max"]
+        if (has_deleted or lacks_letters) and all(it.HasField("dead_here") for it in found.values()):
             # "dead" still counts deleted dead letters.
+            if not has_deleted:  # either a whole topic was deleted, or letters arrived during the count
+                pending = sum(answer.dead_here for key, answer in found.items() if key.topic not in dead)
+                counts["dead_max"] = pending + await self._count_stored_letters(counted, group, deadline)
             counts["dead"] = min(counts["dead"], counts["dead_max"])
         members = _merge_workers(found.values())
         return QueueDescription(
@@ -201,6 +206,13 @@ class QueueContents(QueueAdmin):
             depth=queue.settings.depth,
             unjudged=sum(answer.unjudged for answer in found.values()),
         )
+
+    async def _count_stored_letters(self, topics: Sequence[str], group: str, deadline: Deadline) -> int:
+        """Count these topics' dead letters, of any group, that `group` has neither settled nor redriven."""
+        await catch_up(self._connection, deadline)
+        keys = self._partitions_of(dead_letters_of(topics, self._connection.view.topics))
+        found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
+        return sum(answer.dead_here - _unsettled_count(answer) for answer in found.values())
 
     async def delete_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
         """Delete a queue that has no workers: its settings, and the record of which messages are settled. A
