@@ -191,6 +191,7 @@ class Client(Delivering):
             options = {name: value for name, value in options.items() if name not in GROUP_OPTIONS}
             consumer = Consumer(self.connection, *topics, **options)
         consumer._record_reader.on_batch = partial(received, self.connection.telemetry, group or "")  # noqa: SLF001 - made here
+        consumer._check_subscription = partial(self.connection.warn_of_hidden_topics, group or "")  # noqa: SLF001 - made here
         return consumer
 
     @shows_options_of(Worker)

@@ -36,7 +36,7 @@ from millpond._core.consumer.options import (
 )
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading, RecordBatch
-from millpond._core.consumer.subscription import Start, Stop, assign
+from millpond._core.consumer.subscription import Start, Stop, Subscription, assign
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer
 from millpond._runtime.opening import Openable
@@ -189,6 +189,8 @@ class Consumer(Openable, Generic[K, V]):
         self._collected: ArrowRecords | None = None
         """What a call of `read_all` had read when it failed."""
         self._has_group = False
+        self._check_subscription: Callable[[Subscription], None] = lambda _: None
+        """Warns of hidden topics. `client.consumer` sets it, so the SDK's own readers do not warn."""
         self._record_reader: RecordReader[K, V] = RecordReader(
             self._fetcher, reading, self._on_records_skipped, self._on_divergence
         )
@@ -229,6 +231,7 @@ class Consumer(Openable, Generic[K, V]):
         self._start_fetching()
 
     def _start_fetching(self) -> None:
+        self._check_subscription(self._subscription)
         self._fetching = self._new_fetching()
         self._fetching.start()
         if self._stop is not None:
@@ -348,6 +351,7 @@ class Consumer(Openable, Generic[K, V]):
         except UnknownPartition as error:  # a topic was deleted and created again with fewer partitions
             self._fetcher.fail(error)
             return
+        self._check_subscription(self._subscription)
         self._allow_holes(view)
         for key, cursor in list(self._fetcher.cursors.items()):
             if wanted.get(key) != cursor.topic_id:

@@ -345,6 +345,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     def _follow(self, view: ClusterView) -> None:
         """Subscribe to what a pattern matches now. The group assigns new partitions by itself."""
+        self._check_subscription(self._subscription)
         self._allow_holes(view)
         self._missing = frozenset(name for name in self._subscription.topics if name not in view.topics)
         self._member.subscribe(subscribed(view, self._subscription))
