@@ -230,6 +230,8 @@ console-check: $(VENV)/.installed-dev chromium ## the console in a real browser,
 		elif [ -z '$(GATE)' ]; then echo "NOT TESTED with the libraries for server-sent events, which cannot be had here"; fi; \
 	if [ -z '$(GATE)' ] && $(MAKE) --no-print-directory .tools/oidc/.installed; then export OIDC_PROVIDER='$(CURDIR)/.tools/oidc'; \
 		elif [ -z '$(GATE)' ]; then echo "NOT TESTED with oidc-provider, which cannot be had here"; fi; \
+	if [ -z '$(GATE)' ] && $(MAKE) --no-print-directory .tools/keycloak/.installed; then export KEYCLOAK_HOME='$(CURDIR)/.tools/keycloak'; \
+		elif [ -z '$(GATE)' ]; then echo "NOT TESTED with Keycloak, which is unavailable here"; fi; \
 	$(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/console tests/integration/gateway/test_sse_libraries.py $(PYTEST_ARGS)
 
 ##@ Only in `.ci/run full`

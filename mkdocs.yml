@@ -156,6 +156,7 @@ nav:
           - operate/rights.md
           - operate/tenants.md
           - operate/sign-in.md
+          - operate/identity-providers.md
           - operate/personal-data.md
       - Back up:
           - operate/backup.md

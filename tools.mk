@@ -204,6 +204,12 @@ WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' W
 	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
 	@touch $@
 
+KEYCLOAK := 26.4.7
+.tools/keycloak/.installed:
+	mvn --quiet --batch-mode dependency:copy -Dartifact=org.keycloak:keycloak-quarkus-dist:$(KEYCLOAK):tar.gz -DoutputDirectory='$(CURDIR)/$(@D)'
+	cd $(@D) && tar --strip-components 1 -xzf *.tar.gz && rm *.tar.gz
+	@touch $@
+
 # This machine's own, or else Debian's. That needs too many libraries to be only unpacked, so only root gets it.
 chromium:
 	@command -v chromium || command -v chromium-browser || command -v google-chrome || \

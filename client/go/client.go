@@ -145,6 +145,7 @@ func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client,
 		return nil, errors.Join(err, c.Close())
 	}
 	c.publish(first.view)
+	c.credential.accepted(c.log)
 	c.watching.Go(func() { c.keepWatching(first) })
 	return c, nil
 }

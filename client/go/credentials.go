@@ -3,6 +3,7 @@ package millpond
 import (
 	"encoding/base64"
 	"encoding/json"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -15,7 +16,7 @@ import (
 const tokenReadInterval = time.Second
 
 // For tokenLateness after the JWT in a file has expired, refused calls are repeated, since its successor may
-// be late. The clock of a broker may be ahead by tokenSkew.
+// be late. A client that has connected waits without a limit. A broker's clock may be ahead by tokenSkew.
 const (
 	tokenLateness = time.Minute
 	tokenSkew     = 5 * time.Second
@@ -35,6 +36,9 @@ type credential struct {
 	mu     sync.Mutex
 	header string // the value of the metadata "authorization"
 	readAt time.Time
+
+	log      *slog.Logger // nil until a broker has accepted the credential
+	warnedAt time.Time
 }
 
 // credentialOfEnvironment takes the first that is set of a token, a token's file, and a user.
@@ -110,7 +114,14 @@ func (c *credential) current() string { return c.noOlderThan(tokenReadInterval) 
 // hasReplaced says whether the token was renewed since a call has shown this header.
 func (c *credential) hasReplaced(shown string) bool { return c.noOlderThan(0) != shown }
 
-// awaitsRenewal says whether a header has the file's JWT, and that has only just expired.
+// accepted records that the client has connected, so that a rejected JWT is no mistake in its configuration.
+func (c *credential) accepted(log *slog.Logger) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.log = log
+}
+
+// awaitsRenewal says whether a rejected header has the file's JWT, and the client should wait for the next.
 func (c *credential) awaitsRenewal(shown string) bool {
 	parts := strings.Split(shown, ".")
 	if c.path == "" || len(parts) != 3 {
@@ -120,6 +131,15 @@ func (c *credential) awaitsRenewal(shown string) bool {
 	text, err := base64.RawURLEncoding.DecodeString(strings.TrimRight(parts[1], "="))
 	if err != nil || json.Unmarshal(text, &claims) != nil {
 		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.log != nil {
+		if time.Since(c.warnedAt) >= time.Minute {
+			c.warnedAt = time.Now()
+			c.log.Warn("millpond: the token was rejected; waiting for a new token", "file", c.path)
+		}
+		return true
 	}
 	late := time.Since(time.Unix(int64(claims.Exp), 0))
 	return -tokenSkew <= late && late < tokenLateness

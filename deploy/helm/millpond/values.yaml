@@ -97,6 +97,7 @@ security:
   #     audience: millpond
   #     nameClaim: email
   #     groupsClaim: groups
+  #     matchClientId: false # true if its tokens have client_id instead of aud
   #     noConsole: false # true if it is only for programs
   #     ca: "" # if the provider has a private authority: --set-file security.issuers.corp.ca=ca.crt
   #     clientSecretName: "" # if the console needs a client secret: a Secret with the key `secret`

@@ -101,10 +101,11 @@ def test_a_person_signs_in_acts_under_their_name_and_signs_out(open_form, consol
 
     tab(page, "Rules").click()
     button(page, "Add a rule").click()
-    dialog(page).get_by_label("Who").fill("friend-of-ann")
+    dialog(page).get_by_label("Who").fill("friend-of-ann*")
     dialog(page).get_by_label("Resource").fill("topic:orders")
     button(dialog(page), "Add").click()
     expect(dialog(page)).to_have_count(0)
+    expect(page.get_by_role("alert")).to_contain_text("subjects have no wildcards")
     words = ("administrative_call", ANN, "friend-of-ann")
     block_until(lambda: any(all(it in line for it in words) for line in cluster.logs(0).splitlines()))
 

@@ -308,6 +308,8 @@ def a_large_jwt_that_is_renewed_late_fails_no_send(scene: Scene) -> None:
         ask = scene.start(MILLPOND_TOKEN="", MILLPOND_TOKEN_FILE=str(file))
 
         def renew() -> None:
+            block_until(lambda: time.time() >= renews_at - 2)
+            file.write_text(provider.token(lifetime=-3600))  # as after a long outage of the provider
             block_until(lambda: time.time() >= renews_at)
             file.write_text(provider.token(groups=groups))
 

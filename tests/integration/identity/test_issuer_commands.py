@@ -42,6 +42,10 @@ def test_the_recipe_gives_a_group_its_role(tmp_path):
         text = text.replace("https://login.example.com", f"{provider.url} --provider-ca {tmp_path}/ca.crt")
         *_, whoami = map(run, text.splitlines())
         assert whoami.stdout.split()[2:] == b"name apps:shop right write topic:orders".split()
+        (tmp_path / "shop.jwt").write_text(provider.token("shop", aud="account"))
+        rejected = run(text.splitlines()[-1])
+        assert rejected.returncode != 0
+        assert f'iss="{provider.url}", aud="account", sub="shop"'.encode() in rejected.stderr
         offered = asyncio.run(provider_sign_in(cluster.bootstrap).list_providers())
         assert [it.name for it in offered if it.authorization_endpoint] == ["corp"]
         assert run("millpond issuer remove corp").stdout == b"removed corp\n"

@@ -2,17 +2,22 @@
 
 import time
 import uuid
+from dataclasses import replace
+from types import SimpleNamespace
 
 import grpc
 import jwt
 import pytest
 
 import millpond
-from millpond.errors import Forbidden, InvalidRequest, Unauthenticated
+from millpond._transport import authorization
+from millpond.errors import Forbidden, InvalidRequest, MillpondError, Unauthenticated
 from millpond.gateways import ProviderSignIn
 from millpond.v1 import access_pb2
 from millpond_broker.access import jwts, providers
+from millpond_broker.access.issuers import set_issuer
 from millpond_broker.core.access import issuers
+from millpond_broker.core.access.credentials import IssuerSettings
 from millpond_broker.core.metadata import issuers as handlers
 from millpond_broker.metadata.command_codec import decode_snapshot, encode_snapshot
 from tests.integration.security.secured import secured
@@ -71,7 +76,7 @@ async def test_each_wrong_token_is_refused_with_its_reason(corp, provider):
     forged = token(groups=["admins"]).rpartition(".")[0] + "." + token().rpartition(".")[2]
     refused = [
         (token(aud="other"), "not for the audience 'millpond'"),
-        (token(aud=None), "not for the audience 'millpond'"),
+        (token(aud=None, client_id="millpond"), "not for the audience 'millpond' (claim 'aud' is missing"),
         (token(iss=provider.url + "/"), "is not in `millpond issuer list`"),
         (jwt.encode(provider.claims(**ANN), None, "none"), "not signed with an asymmetric algorithm"),
         (jwt.encode(provider.claims(**ANN), "k" * 32, "HS256"), "not signed with an asymmetric algorithm"),
@@ -202,3 +207,87 @@ async def test_sessions_are_bounded_and_signing_out_ends_no_other_token(corp, pr
     for token in last, corp.tokens["admin"]:
         await ProviderSignIn(corp.served.address, "test", None).sign_out(token)
     assert [it.name for it in await corp.admin.admin.list_tokens()] == ["admin", "corp:b", "corp:b", "corp:c"]
+
+
+async def test_client_id_replaces_a_missing_audience_only_while_the_option_is_set(corp, provider):
+    admin = corp.admin.admin
+    await admin.add_issuer("apps", provider.url, audience="shop", match_client_id=True)
+    token = provider.token("shop", aud=None, client_id="shop")
+    assert (await identify(corp, token)).name == "apps:shop"
+    for audience, client_id in (
+        (None, "other"),
+        (None, "millpond"),
+        (None, None),
+        ("other", "shop"),
+        ([], "shop"),
+    ):
+        assert "not for the audience" in await identify(
+            corp, provider.token(aud=audience, client_id=client_id)
+        )
+    image = corp.served.broker.metadata()
+    assert decode_snapshot(encode_snapshot(image)) == image
+    await admin.add_issuer("apps", provider.url, audience="shop", replace=True)
+    assert "'aud' is missing" in await identify(corp, token)
+
+
+async def test_the_client_id_option_waits_for_its_feature_level(corp, provider):
+    broker = corp.served.broker
+    held = replace(broker.metadata(), feature_level=23)
+    settings = IssuerSettings("apps", provider.url, "shop", match_client_id=True)
+    with pytest.raises(InvalidRequest, match="feature level 24"):
+        await set_issuer(SimpleNamespace(metadata=lambda: held), settings, 0, replace=False, check=False)
+
+
+async def test_each_kind_of_console_rejection_is_logged_once(corp, provider, caplog):
+    for person, verifier in 2 * [({}, "other"), ({"groups": ["choir"]}, "v"), ({"aud": "other"}, "v")]:
+        provider.person = ANN | person
+        with pytest.raises(Unauthenticated):
+            await sign_in(corp, provider, verifier=verifier)
+    logged = [str(vars(it)) for it in caplog.records if "caller_refused" in it.getMessage()]
+    for line, reason in zip(
+        logged, ("invalid_grant", "corp:group:choir", "not for the audience"), strict=True
+    ):
+        assert reason in line
+
+
+async def test_a_subject_that_matches_nobody_is_stored_with_a_warning(corp, provider, caplog):
+    admin = corp.admin.admin
+    await admin.add_issuer("apps", provider.url, audience="api")
+    await admin.create_token("bot@example.com")
+    for subject in "*", "role:new", "later", "bot@example.com", "apps:shop", "corp:b@c", "corp:group:/a":
+        await admin.add_rule(subject, "view", "cluster")
+    assert "matches no" not in caplog.text
+    for subject, reason in {
+        "corp:*": "no wildcards",
+        "corp:*@example.com": "no wildcards",
+        "group:support": "no issuer 'group'",
+        "apps:group:support": "no groups claim",
+        "corp:support": "corp:group:NAME",
+        "ann@example.com": "did you mean corp:ann@example.com",
+    }.items():
+        caplog.clear()
+        await admin.add_rule(subject, "view", "cluster")
+        await admin.add_members("role:new", subject)
+        assert caplog.text.count(reason) == 2
+        assert reason in (await admin.test_access(subject, "view", "cluster")).warning
+    assert not (await identify(corp, provider.token(**ANN | {"groups": []}))).rights
+
+
+async def test_an_accepted_client_waits_for_a_late_token_and_a_new_client_does_not(
+    corp, provider, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr(authorization, "READ_SECONDS", 0)
+    monkeypatch.setattr(authorization, "OUTDATED_SECONDS", 0)
+    file = tmp_path / "ann.jwt"
+    file.write_text(provider.token(**ANN))
+    async with millpond.connect(corp.served.address, token_file=file) as client:
+        for flaw in {"lifetime": -3600}, {"aud": "account"}:
+            file.write_text(provider.token(**ANN | flaw))
+            with pytest.raises(Unauthenticated):
+                await millpond.connect(corp.served.address, token_file=file)
+            with pytest.raises(MillpondError, match="waiting for a new token") as raised:
+                await client.admin.identify(timeout=0.5)
+            assert raised.value.retriable
+        assert caplog.messages.count(f"the token has expired; waiting for a new token in {file}") == 1
+        file.write_text(provider.token(**ANN))
+        assert (await client.admin.identify()).name == "corp:ann@example.com"

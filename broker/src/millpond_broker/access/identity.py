@@ -203,31 +203,32 @@ class Identity:
             return Caller(ANONYMOUS)
         self._check_feature_level()
         if is_jwt(rest.strip()):
-            self._refuse("the token's issuer (claim 'iss') is not in `millpond issuer list`", shown.address)
+            self.reject("the token's issuer (claim 'iss') is not in `millpond issuer list`", shown.address)
         if shown.authorization:
-            self._refuse("the authorization is neither a token nor a name with a password", shown.address)
+            self.reject("the authorization is neither a token nor a name with a password", shown.address)
         # No warning: this is how each gateway learns at its start that the cluster requires credentials.
         missing = "this cluster requires a token, a password or a certificate"
-        return self._refuse(missing, shown.address, level=logging.INFO)
+        return self.reject(missing, shown.address, level=logging.INFO)
 
     def _check_feature_level(self) -> None:
         """Raise BrokerNotReady until the cluster supports tokens. In a new cluster that takes a moment."""
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
             raise BrokerNotReady(reason="tokens are not available until all brokers have been upgraded")
 
-    def _refuse(
-        self, reason: str, address: str, token_id: str = "", *, level: int = logging.WARNING
+    def reject(
+        self, reason: str, address: str, token_id: str = "", *, kind: str = "", level: int = logging.WARNING
     ) -> NoReturn:
         """Raise Unauthenticated, and log the refusal unless one of its kind was logged in the last
-        LOG_SECONDS.
+        LOG_SECONDS. The `kind` defaults to the reason.
         """
         self.refused += 1
+        key = kind or reason, token_id
         now = self._clock.monotonic()
-        told_at, left_out = self._logged_refusals.pop((reason, token_id), (-LOG_SECONDS, 0))
+        told_at, left_out = self._logged_refusals.pop(key, (-LOG_SECONDS, 0))
         if now - told_at < LOG_SECONDS:
-            self._logged_refusals[reason, token_id] = told_at, left_out + 1
+            self._logged_refusals[key] = told_at, left_out + 1
         else:
-            self._logged_refusals[reason, token_id] = now, 0
+            self._logged_refusals[key] = now, 0
             facts = {"reason": reason, "address": address, "left_out": left_out}
             event(_log, level, "caller_refused", **facts, **({"token": token_id} if token_id else {}))
         if len(self._logged_refusals) > REASONS_MAX:
@@ -239,7 +240,7 @@ class Identity:
     async def _caller_of_token(self, text: str, address: str) -> Caller:
         token_id = token_id_of(text)
         if token_id is None:
-            self._refuse("the token is incomplete or malformed", address)
+            self.reject("the token is incomplete or malformed", address)
         self._check_feature_level()
         tokens = self._broker.metadata().access.tokens
         token_hash = hash_of(text)
@@ -249,9 +250,9 @@ class Identity:
             tokens = await self._wait_for_token(token_id)
         token = tokens.get(token_id)
         if token is None or not hmac.compare_digest(token.token_hash, token_hash):
-            self._refuse("the token is unknown or was revoked", address)
+            self.reject("the token is unknown or was revoked", address)
         if self._has_expired(token):
-            self._refuse("the token has expired", address, token_id)
+            self.reject("the token has expired", address, token_id)
         return Caller(_principal_of(token), Credential(token_id, token))
 
     async def _caller_of_jwt(self, text: str, address: str) -> Caller | None:
@@ -259,7 +260,7 @@ class Identity:
         try:
             token = await self.jwts.verify(text)
         except Unauthenticated as error:
-            self._refuse(error.reason, address)
+            self.reject(error.reason, address)
         return None if token is None else _caller_with(token)
 
     async def _wait_for_token(self, token_id: str) -> Mapping[str, Token]:
@@ -297,7 +298,7 @@ class Identity:
             not await self._verify_password(user or _DECOY_USER, (name, password), proof, shown.address)
             or user is None
         ):
-            self._refuse("the name or the password is wrong", shown.address)
+            self.reject("the name or the password is wrong", shown.address)
         self._verified_passwords.move_to_end(proof)
         if len(self._verified_passwords) > PASSWORDS_MAX:
             self._verified_passwords.popitem(last=False)
@@ -309,10 +310,10 @@ class Identity:
             name, _, key = base64.b64decode(text, validate=True).decode().rpartition(":")
             client_key = bytes.fromhex(key)
         except ValueError:
-            self._refuse("expected a user name and a key", address)
+            self.reject("expected a user name and a key", address)
         user = self._broker.metadata().access.users.get(name)
         if user is None or not is_key_of(user, client_key):
-            self._refuse("the user is unknown, or the password has been changed", address)
+            self.reject("the user is unknown, or the password has been changed", address)
         return Caller(Principal(name, "password"), Credential(name, user))
 
     async def sign_in(self, address: str, read: Read, answer: Answer) -> None:
@@ -339,7 +340,7 @@ class Identity:
             finally:
                 self._pending_checks[its] -= 1
                 self._pending_checks = +self._pending_checks
-            self._refuse(error.reason, address)
+            self.reject(error.reason, address)
         await answer(proven.message, proven.client_key)
 
     async def _verify_password(

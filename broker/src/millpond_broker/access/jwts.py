@@ -17,7 +17,7 @@ from millpond.wire.credentials import JWT_BYTES_MAX, unverified_claims
 from millpond.wire.errors import BrokerNotReady, MillpondError, Unauthenticated
 from millpond_broker.access import signatures
 from millpond_broker.core.access.credentials import Issuer
-from millpond_broker.core.access.issuers import principal_of
+from millpond_broker.core.access.issuers import issuer_for_audience, principal_of
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.metadata.commands import Command, RequestKeys
 from millpond_broker.core.metadata.image import MetadataImage
@@ -127,14 +127,7 @@ class Jwts:
         named = [issuer for issuer in issuers if issuer.url == claims["iss"]]
         if not named and "kubernetes.io" in claims:
             named = [issuer for issuer in issuers if not issuer.url]  # until its first fetch
-        if not named:
-            return None
-        audiences = claims.get("aud")
-        for issuer in named:
-            if issuer.settings.audience in (audiences if isinstance(audiences, list) else [audiences]):
-                return issuer
-        expected = " or ".join(repr(issuer.settings.audience) for issuer in named)
-        raise Unauthenticated(reason=f"the token is not for the audience {expected} (claim 'aud')")
+        return issuer_for_audience(named, claims) if named else None
 
     async def verify_for(self, issuer: Issuer, text: str) -> Verified:
         """Verify a token that must be from this issuer. Raises as `verify` does."""
@@ -160,10 +153,11 @@ class Jwts:
 
     def _check_signature(self, issuer: Issuer, text: str, expires_ms: int) -> Verified | None:
         self.signatures_checked += 1
-        verified = signatures.verify(text, _keys(issuer), issuer.url, issuer.settings.audience)
+        verified = signatures.verify(text, _keys(issuer), issuer.url)
         if verified is None:
             return None
         claims, key = verified
+        issuer_for_audience([issuer], claims)
         return Verified(claims, expires_ms, _trust(issuer, key))
 
     async def _with_new_keys(self, issuer: Issuer) -> Issuer:
@@ -197,5 +191,7 @@ def _keys(issuer: Issuer) -> tuple[str, ...]:
 
 def _trust(issuer: Issuer, key: str) -> str:
     settings = issuer.settings
-    parts = settings.name, issuer.url, settings.audience, settings.name_claim, settings.groups_claim, key
+    parts = [settings.name, issuer.url, settings.audience, settings.name_claim, settings.groups_claim, key]
+    if settings.match_client_id:  # otherwise the digest is that of older brokers, which share tickets
+        parts.append("client_id")
     return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32]

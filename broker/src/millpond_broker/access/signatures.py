@@ -32,10 +32,11 @@ def public_keys(published: object) -> tuple[str, ...]:
     )
 
 
-def verify(text: str, keys: Iterable[str], url: str, audience: str) -> tuple[dict[str, Any], str] | None:
+def verify(text: str, keys: Iterable[str], url: str) -> tuple[dict[str, Any], str] | None:
     """Return a token's claims and the key that has signed it, or None if that key is not among `keys`.
 
-    Raises Unauthenticated. `expiry_ms` checks the times, because they go by the cluster's clock.
+    Raises Unauthenticated. The caller checks the audience. `expiry_ms` checks the times, because they go by
+    the cluster's clock.
     """
     import jwt  # noqa: PLC0415 - see the module's docstring
 
@@ -54,8 +55,12 @@ def verify(text: str, keys: Iterable[str], url: str, audience: str) -> tuple[dic
                     jwt.PyJWK.from_json(key, algorithm),
                     algorithms=[algorithm],
                     issuer=url,
-                    audience=audience,
-                    options={"verify_exp": False, "verify_nbf": False, "verify_iat": False},
+                    options={
+                        "verify_aud": False,
+                        "verify_exp": False,
+                        "verify_nbf": False,
+                        "verify_iat": False,
+                    },
                 )
             except jwt.InvalidSignatureError:
                 continue  # a provider may give its next key the same id, or none

@@ -38,6 +38,8 @@ REDEEMING_MAX: Final = 16
 """How many codes are redeemed at once. Each takes a thread."""
 REQUEST_BYTES_MAX: Final = 16 << 10
 GROUPS_NAMED_MAX: Final = 5
+CONSOLE: Final = "console"
+"""The address in the log line of a rejection. A broker does not know the browser's."""
 
 
 class CodeFlow:
@@ -73,11 +75,14 @@ class CodeFlow:
         self._redeeming += 1
         try:
             principal = principal_of(issuer.settings, await self._claims(issuer, request))
+            self._require_rights(principal)
         except providers.ProviderFailed as error:
-            raise Unauthenticated(reason=str(error)) from None
+            # Some providers put a request id into each error, which would defeat the log's rate limit.
+            self._broker.identity.reject(str(error), CONSOLE, kind=f"provider of {request.issuer}")
+        except Unauthenticated as error:
+            self._broker.identity.reject(error.reason, CONSOLE)
         finally:
             self._redeeming -= 1
-        self._require_rights(principal)
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
         now_ms = self._broker.now_ms()

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from millpond.v1 import errors_pb2, metadata_pb2
+from millpond.wire.credentials import CLIENT_ID_LEVEL
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata.apply import (
@@ -84,7 +85,7 @@ def cluster_metadata(
         topics=[topic_message(topic, image.feature_level) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
-        feature_level=min(image.feature_level, DEFINITIONS_LEVEL),
+        feature_level=_definitions_level(image),
         exact_feature_level=image.feature_level,
     )
 
@@ -138,3 +139,10 @@ def config_texts(config: TopicConfig, level: int) -> dict[str, str]:
     if config.cleanup_policy == "both":
         texts["cleanup_policy"] = BOTH_POLICIES
     return texts
+
+
+def _definitions_level(image: MetadataImage) -> int:
+    """Return the level that `apply` and `export` must support in order to lose none of the settings."""
+    if any(issuer.settings.match_client_id for issuer in image.access.issuers.values()):
+        return CLIENT_ID_LEVEL
+    return min(image.feature_level, DEFINITIONS_LEVEL)

@@ -28,6 +28,7 @@ from millpond_broker.core.metadata.commands import (
     Command,
     RuleTexts,
 )
+from millpond_broker.core.metadata.subjects import subject_warnings
 from millpond_broker.rpc.admin import CHANGE_BYTES_MAX
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.gate import sees_cluster
@@ -58,12 +59,13 @@ class RightsService:
         if is_for_viewer and self._broker.metadata().feature_level < VIEW_LEVEL:
             raise BrokerNotReady(reason="the right to view is available once all brokers have been upgraded")
         return await self._propose_change(
-            ChangeRules(_rule_texts(request.added), _rule_texts(request.removed))
+            ChangeRules(_rule_texts(request.added), _rule_texts(request.removed)),
+            [rule.subject for rule in request.added],
         )
 
     async def _change_members(self, request: pb.ChangeMembersRequest) -> pb.RightsChanged:
         return await self._propose_change(
-            ChangeMembers(request.party, tuple(request.added), tuple(request.removed))
+            ChangeMembers(request.party, tuple(request.added), tuple(request.removed)), request.added
         )
 
     async def _change_quota(self, request: pb.ChangeQuotaRequest) -> pb.RightsChanged:
@@ -114,12 +116,14 @@ class RightsService:
             allowed=decision.allowed,
             rule=None if decision.rule is None else _rule_message(decision.rule),
             reason=decision.reason,
+            warning="".join(subject_warnings([request.principal], image.access)),
         )
 
-    async def _propose_change(self, command: Command) -> pb.RightsChanged:
+    async def _propose_change(self, command: Command, subjects: Iterable[str] = ()) -> pb.RightsChanged:
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
             raise BrokerNotReady(reason="rights are available once all brokers have been upgraded")
-        return pb.RightsChanged(version=await self._broker.change(command))
+        warnings = subject_warnings(subjects, self._broker.metadata().access)
+        return pb.RightsChanged(version=await self._broker.change(command), warnings=warnings)
 
 
 def _rule_message(rule: Rule) -> pb.AccessRule:

@@ -611,7 +611,7 @@ class SetRole(_message.Message):
     def __init__(self, role: _Optional[str] = ..., replaces: _Optional[int] = ..., other_cluster_id: _Optional[bytes] = ..., other_address: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class IssuerSettings(_message.Message):
-    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes", "no_console")
+    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes", "no_console", "match_client_id")
     NAME_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     AUDIENCE_FIELD_NUMBER: _ClassVar[int]
@@ -620,6 +620,7 @@ class IssuerSettings(_message.Message):
     CA_FIELD_NUMBER: _ClassVar[int]
     KUBERNETES_FIELD_NUMBER: _ClassVar[int]
     NO_CONSOLE_FIELD_NUMBER: _ClassVar[int]
+    MATCH_CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     name: str
     url: str
     audience: str
@@ -628,7 +629,8 @@ class IssuerSettings(_message.Message):
     ca: str
     kubernetes: bool
     no_console: bool
-    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ..., no_console: bool = ...) -> None: ...
+    match_client_id: bool
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ..., no_console: bool = ..., match_client_id: bool = ...) -> None: ...
 
 class Provider(_message.Message):
     __slots__ = ("url", "keys", "fetched_ms", "authorization_endpoint", "token_endpoint", "scopes", "userinfo_endpoint")

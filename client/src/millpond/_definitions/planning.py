@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection
 
 from millpond._definitions.nodes import Mistake, Place
@@ -14,7 +15,10 @@ from millpond._definitions.reading import Definitions, Topic
 from millpond._definitions.state import fetch
 from millpond.client import Client
 from millpond_broker.core.access.issuers import is_local
-from millpond_broker.core.access.rules import CLUSTER, Operation, Permissions
+from millpond_broker.core.access.rules import CLUSTER, Operation, Permissions, Rights
+from millpond_broker.core.metadata.subjects import subject_warnings
+
+_log = logging.getLogger("millpond")
 
 
 async def make_plan(client: Client, file: Definitions, allowed: Allowed) -> Plan:
@@ -32,7 +36,14 @@ async def make_plan(client: Client, file: Definitions, allowed: Allowed) -> Plan
     plan_issuers(plan, file)
     if plan.image.access != plan.before.image.access:
         await _check_own_right(client, plan, file)
+        added = _subjects(plan.image.access.rights) - _subjects(plan.before.image.access.rights)
+        for warning in subject_warnings(added, plan.image.access):
+            _log.warning("%s", warning)
     return plan
+
+
+def _subjects(rights: Rights) -> set[str]:
+    return {rule.subject for rule in rights.rules}.union(*rights.members.values())
 
 
 def _plan_defaults(plan: Plan, file: Definitions) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import logging
 import math
 import os
 import time
@@ -14,6 +15,8 @@ from typing import Final, NamedTuple
 from millpond.wire.credentials import JWT_BYTES_MAX, TOKEN_PREFIX, is_jwt, token_id_of, unverified_claims
 from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError, Unauthenticated
 from millpond.wire.text_files import text_of
+
+_log: Final = logging.getLogger("millpond")
 
 TOKEN_VARIABLE: Final = "MILLPOND_TOKEN"  # noqa: S105 - the name of a variable
 TOKEN_FILE_VARIABLE: Final = "MILLPOND_TOKEN_FILE"  # noqa: S105 - the name of a variable
@@ -28,7 +31,10 @@ READ_SECONDS: Final = 1.0
 OUTDATED_SECONDS: Final = 2.0
 """For this long after a call with an earlier token has ended, a refusal may be about that token."""
 LATE_SECONDS: Final = 60.0
-"""For this long after a JWT has expired, refused calls are repeated, since its successor may be late."""
+"""For this long after a JWT has expired, refused calls are repeated, since its successor may be late.
+A client with a token file has no such limit once it was accepted."""
+WARN_SECONDS: Final = 60.0
+"""How often a client logs that it is waiting for a new token."""
 SKEW_SECONDS: Final = 5.0
 """By this much the clock of a broker may be ahead, when it finds that a JWT has expired."""
 
@@ -122,6 +128,9 @@ class TokenFile(RenewableToken):
         self._key = key
         super().__init__(self._read())
         self._read_at = time.monotonic()
+        self.was_accepted = False
+        """Whether the client has connected. A rejected JWT is then not a mistake in its configuration."""
+        self._warned_at = -math.inf
 
     def current(self) -> str:
         """Return the authorization header, re-reading the file at most once in READ_SECONDS."""
@@ -132,10 +141,21 @@ class TokenFile(RenewableToken):
     def refused(self, refusal: Unauthenticated) -> MillpondError:
         """Return the error for a refused call: a retriable one if the file was renewed, or is about to be."""
         self._refresh()
+        error = super().refused(refusal)
+        if error is not refusal or not self._awaits_renewal():
+            return error
+        reason = f"{refusal.reason}; waiting for a new token in {self._path}"
+        if self.was_accepted and time.monotonic() - self._warned_at >= WARN_SECONDS:
+            self._warned_at = time.monotonic()
+            _log.warning("%s", reason)
+        return BrokerNotReady(reason=reason)
+
+    def _awaits_renewal(self) -> bool:
+        expiry = claims_of(self._value).get("exp")
+        if not isinstance(expiry, int | float):
+            return False
         now = time.time()
-        if now - LATE_SECONDS < _expiry_of(self._value) <= now + SKEW_SECONDS:
-            return BrokerNotReady(reason=f"{refusal.reason}; waiting for a new token in {self._path}")
-        return super().refused(refusal)
+        return self.was_accepted or now - LATE_SECONDS < expiry <= now + SKEW_SECONDS
 
     def _refresh(self) -> None:
         self._read_at = time.monotonic()
@@ -154,14 +174,14 @@ class TokenFile(RenewableToken):
         return _bearer_header(self._key, text, f"the text in {self._path} is not a token")
 
 
-def _expiry_of(header: str) -> float:
-    """Return the Unix time at which the JWT in a header says that it expires; infinity for other tokens."""
-    expiry = unverified_claims(header.removeprefix("Bearer ")).get("exp")
-    return expiry if isinstance(expiry, int | float) else math.inf
-
-
 Authorization = str | RenewableToken | None
 """The value to send with every call, or where to get it. None: the client has no credential."""
+
+
+def claims_of(authorization: Authorization) -> dict[str, object]:
+    """Return the unverified claims of a client's JWT. Other credentials have none."""
+    header = authorization.current() if isinstance(authorization, RenewableToken) else authorization
+    return unverified_claims((header or "").removeprefix("Bearer "))
 
 
 def authorization_of(

@@ -32,7 +32,7 @@ from millpond._runtime.own_loop import OwnLoop
 from millpond._streams.notices import GREETING_METHODS
 from millpond._streams.race import race
 from millpond._transport.aliases import Aliases
-from millpond._transport.authorization import Authorization, with_certificate_hint
+from millpond._transport.authorization import Authorization, TokenFile, with_certificate_hint
 from millpond._transport.channel import NOTHING, Link, may_have_arrived
 from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
@@ -237,6 +237,8 @@ class Connection:
                 )
             if connection.view.version < 0:
                 raise connection._why_not_open()
+            if isinstance(authorization, TokenFile):
+                authorization.was_accepted = True
             await connection._aliases.choose_at_start()
         except BaseException:  # also after a cancellation, nothing may stay open
             await connection.close()

@@ -8,6 +8,7 @@ from typing import Any
 
 from millpond._transport.admin import access as calls
 from millpond._transport.connection import Connection
+from millpond.wire.credentials import check_client_id_level
 from millpond.wire.durations import Duration
 
 
@@ -25,6 +26,7 @@ class IssuerListing:
     ca: str
     kubernetes: bool
     no_console: bool
+    match_client_id: bool = False
     keys: int
     fetched: datetime | None
     error: str
@@ -50,6 +52,7 @@ class IssuerAdmin:
         ca: str = "",
         kubernetes: bool = False,
         no_console: bool = False,
+        match_client_id: bool = False,
         replace: bool = False,
         check: bool = True,
         timeout: Duration | None = None,
@@ -60,7 +63,8 @@ class IssuerAdmin:
         A token's principal is `name`, a colon and its `name_claim`. Each entry of its `groups_claim` gives a
         group, `NAME:group:ENTRY`. Neither has any right until a rule or role names it. `ca` is the text of a
         PEM file, if the brokers' system does not trust the provider's certificate. With `no_console`, the
-        console does not offer the issuer.
+        console does not offer the issuer. With `match_client_id`, a token without an `aud` claim is accepted
+        if its `client_id` equals `audience`.
 
         Raises InvalidRequest if the keys cannot be fetched, unless `check` is false; and if the issuer exists
         with other settings, unless `replace` is true.
@@ -74,7 +78,10 @@ class IssuerAdmin:
             "ca": ca,
             "kubernetes": kubernetes,
             "no_console": no_console,
+            "match_client_id": match_client_id,
         }
+        if match_client_id:
+            check_client_id_level(self._connection.view.feature_level)
         deadline = self._connection.deadline(timeout)
         await calls.set_issuer(self._connection, settings, deadline, replace=replace, check=check)
 

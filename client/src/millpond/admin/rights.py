@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from types import EllipsisType
 from typing import Literal
@@ -11,6 +12,8 @@ from millpond._transport.connection import Connection
 from millpond.wire.as_dict import AsDict
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
+
+_log = logging.getLogger("millpond")
 
 Granted = Literal["view", "read", "write", "administer"]
 
@@ -43,6 +46,8 @@ class AccessDecision(AsDict):
     allowed: bool
     rule: AccessRule | None
     reason: str
+    warning: str = ""
+    """Set if the principal's name matches nobody, for example because it has a wildcard."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,17 +78,17 @@ class RightsAdmin:
         self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
     ) -> None:
         """Add an `AccessRule`. It is in effect on every running broker when this returns. Adding a rule again
-        changes nothing. Raises InvalidRequest.
+        changes nothing. Logs a warning if the subject matches nobody. Raises InvalidRequest.
         """
         rule = calls.rule_of(subject, operation, resource)
-        await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule])
+        _warn(await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule]))
 
     async def add_viewer(self, subject: str, *, timeout: Duration | None = None) -> list[AccessRule]:
         """Let a subject see all topics, groups and jobs, or all of its tenant, and change nothing. Return the
         rules for that, which are added together. Raises InvalidRequest.
         """
         rules = [calls.rule_of(subject, "view", resource) for resource in ("cluster", "group:*", "topic:*")]
-        await calls.change_rules(self._connection, self._connection.deadline(timeout), added=rules)
+        _warn(await calls.change_rules(self._connection, self._connection.deadline(timeout), added=rules))
         return list(map(_to_access_rule, rules))
 
     async def remove_rule(
@@ -115,6 +120,7 @@ class RightsAdmin:
             allowed=found.allowed,
             rule=None if found.rule is None else _to_access_rule(found.rule),
             reason=found.reason,
+            warning=found.warning,
         )
 
     async def add_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
@@ -122,7 +128,7 @@ class RightsAdmin:
         one tenant at most. Raises InvalidRequest.
         """
         deadline = self._connection.deadline(timeout)
-        await calls.change_members(self._connection, party, deadline, added=principals)
+        _warn(await calls.change_members(self._connection, party, deadline, added=principals))
 
     async def remove_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
         """Remove principals from a role or tenant, which ceases to exist with its last member. What a tenant
@@ -215,3 +221,8 @@ def _checked_limit(name: str, value: object) -> int:
 def _to_access_rule(rule: calls.Rule) -> AccessRule:
     resource = f"{rule.kind}:{rule.name}" if rule.name else rule.kind
     return AccessRule(subject=rule.subject, operation=rule.operation, resource=resource)
+
+
+def _warn(warnings: list[str]) -> None:
+    for warning in warnings:
+        _log.warning("%s", warning)

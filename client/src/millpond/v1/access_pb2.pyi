@@ -139,7 +139,7 @@ class DeleteUserRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
 class IssuerSettings(_message.Message):
-    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes", "no_console")
+    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes", "no_console", "match_client_id")
     NAME_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     AUDIENCE_FIELD_NUMBER: _ClassVar[int]
@@ -148,6 +148,7 @@ class IssuerSettings(_message.Message):
     CA_FIELD_NUMBER: _ClassVar[int]
     KUBERNETES_FIELD_NUMBER: _ClassVar[int]
     NO_CONSOLE_FIELD_NUMBER: _ClassVar[int]
+    MATCH_CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     name: str
     url: str
     audience: str
@@ -156,7 +157,8 @@ class IssuerSettings(_message.Message):
     ca: str
     kubernetes: bool
     no_console: bool
-    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ..., no_console: bool = ...) -> None: ...
+    match_client_id: bool
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ..., no_console: bool = ..., match_client_id: bool = ...) -> None: ...
 
 class SetIssuerRequest(_message.Message):
     __slots__ = ("settings", "replace", "check")

@@ -27,10 +27,12 @@ class ChangeRulesRequest(_message.Message):
     def __init__(self, added: _Optional[_Iterable[_Union[AccessRule, _Mapping]]] = ..., removed: _Optional[_Iterable[_Union[AccessRule, _Mapping]]] = ...) -> None: ...
 
 class RightsChanged(_message.Message):
-    __slots__ = ("version",)
+    __slots__ = ("version", "warnings")
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
     version: int
-    def __init__(self, version: _Optional[int] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, version: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangeMembersRequest(_message.Message):
     __slots__ = ("party", "added", "removed")
@@ -77,14 +79,16 @@ class TestAccessRequest(_message.Message):
     def __init__(self, principal: _Optional[str] = ..., operation: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
 
 class TestAccessResponse(_message.Message):
-    __slots__ = ("allowed", "rule", "reason")
+    __slots__ = ("allowed", "rule", "reason", "warning")
     ALLOWED_FIELD_NUMBER: _ClassVar[int]
     RULE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     allowed: bool
     rule: AccessRule
     reason: str
-    def __init__(self, allowed: bool = ..., rule: _Optional[_Union[AccessRule, _Mapping]] = ..., reason: _Optional[str] = ...) -> None: ...
+    warning: str
+    def __init__(self, allowed: bool = ..., rule: _Optional[_Union[AccessRule, _Mapping]] = ..., reason: _Optional[str] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class ChangeQuotaRequest(_message.Message):
     __slots__ = ("subject", "set", "unset")

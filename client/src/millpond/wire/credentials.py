@@ -37,6 +37,8 @@ HASHES: Final = {KEY_BYTES: "sha256", 64: "sha512"}
 PASSWORD_CHARACTERS_MAX: Final = 1024
 ISSUERS_LEVEL: Final = 23
 """The feature level from which brokers accept the JWTs of identity providers (rule A1)."""
+CLIENT_ID_LEVEL: Final = 24
+"""The feature level from which an issuer can have `match_client_id`."""
 JWT_BYTES_MAX: Final = 32_768
 """The longest token of an identity provider. It has room for 500 groups that are named by UUIDs."""
 
@@ -79,6 +81,14 @@ def issuer_of(text: str) -> str | None:
     """Return the issuer that a JWT claims to have, or None."""
     issuer = unverified_claims(text).get("iss")
     return issuer if isinstance(issuer, str) else None
+
+
+def check_client_id_level(feature_level: int) -> None:
+    """Raise InvalidRequest if some broker might ignore an issuer's `match_client_id`."""
+    if feature_level < CLIENT_ID_LEVEL:
+        raise InvalidRequest(
+            reason=f"match_client_id needs feature level {CLIENT_ID_LEVEL}; finish the upgrade"
+        )
 
 
 def without_secrets(text: str) -> str:

@@ -62,6 +62,7 @@ class IssuerSettings:
     ca: str = ""
     kubernetes: bool = False
     no_console: bool = False
+    match_client_id: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ name. `access.jwts` checks the signature first.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest, Unauthenticated
@@ -69,6 +69,23 @@ def _why_invalid_provider(settings: IssuerSettings) -> str | None:
 def is_secure_url(url: str) -> bool:
     """Whether nobody on the network can forge the answers from this address."""
     return len(url) <= SETTING_CHARACTERS_MAX and _SECURE_URL.fullmatch(url) is not None
+
+
+def issuer_for_audience(issuers: Sequence[Issuer], claims: Mapping[str, object]) -> Issuer:
+    """Return the first of a provider's issuers that the token is meant for. Raises Unauthenticated."""
+    for issuer in issuers:
+        client_id = claims.get("client_id") if issuer.settings.match_client_id else None
+        audiences = claims.get("aud", client_id)
+        if issuer.settings.audience in (audiences if isinstance(audiences, list) else [audiences]):
+            return issuer
+    if "aud" in claims:
+        cause = "claim 'aud'"
+    elif any(issuer.settings.match_client_id for issuer in issuers):
+        cause = "claim 'aud' is missing, and 'client_id' does not match"
+    else:
+        cause = "claim 'aud' is missing; have the provider add it, or see --match-client-id"
+    expected = " or ".join(repr(issuer.settings.audience) for issuer in issuers)
+    raise Unauthenticated(reason=f"the token is not for the audience {expected} ({cause})")
 
 
 def principal_of(settings: IssuerSettings, claims: Mapping[str, object]) -> Principal:

@@ -73,8 +73,8 @@ and has no double underscore, because older brokers reject settings that they do
 FIRST_RECORDED_LEVEL: Final = 24
 """The first level that data directories record. Releases with a lower level refuse such a directory."""
 DEFINITIONS_LEVEL: Final = 23
-"""The latest level that added a setting for `millpond apply` and `export`. Released versions of these
-commands reject a level that they do not know, so they are told no higher one."""
+"""The level that released clients are told, unless a later setting is in use. Their `millpond apply` and
+`export` reject a level that they do not know."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2

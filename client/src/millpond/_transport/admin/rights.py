@@ -46,6 +46,7 @@ class Tested(NamedTuple):
     allowed: bool
     rule: Rule | None
     reason: str
+    warning: str
 
 
 def rule_of(subject: str, operation: str, resource: str) -> Rule:
@@ -74,13 +75,13 @@ def explaining_view(feature_level: int, operations: Iterable[str]) -> Iterator[N
 
 async def change_rules(
     connection: Connection, deadline: Deadline, *, added: Iterable[Rule] = (), removed: Iterable[Rule] = ()
-) -> None:
-    """Add and remove rules, all or none."""
+) -> list[str]:
+    """Add and remove rules, all or none. Return the broker's warnings."""
     request = pb.ChangeRulesRequest(
         added=map(_rule_to_message, added), removed=map(_rule_to_message, removed)
     )
     with explaining_view(connection.view.feature_level, (rule.operation for rule in request.added)):
-        await _apply_change(connection, "ChangeRules", request, deadline)
+        return await _apply_change(connection, "ChangeRules", request, deadline)
 
 
 async def change_members(
@@ -90,10 +91,10 @@ async def change_members(
     *,
     added: Iterable[str] = (),
     removed: Iterable[str] = (),
-) -> None:
-    """Add and remove members of a role or tenant, all or none."""
+) -> list[str]:
+    """Add and remove members of a role or tenant, all or none. Return the broker's warnings."""
     request = pb.ChangeMembersRequest(party=party, added=added, removed=removed)
-    await _apply_change(connection, "ChangeMembers", request, deadline)
+    return await _apply_change(connection, "ChangeMembers", request, deadline)
 
 
 async def _apply_change(
@@ -101,15 +102,16 @@ async def _apply_change(
     method: str,
     request: pb.ChangeRulesRequest | pb.ChangeMembersRequest,
     deadline: Deadline,
-) -> None:
+) -> list[str]:
     unanswered: list[str] = []
     try:
         response = await connection.call_any(RIGHTS, method, request, deadline, unanswered=unanswered)
     except InvalidRequest:
         if not unanswered or not request.removed or request.added:
             raise
-        return  # an earlier attempt removed it, and its answer was lost
+        return []  # an earlier attempt removed it, and its answer was lost
     await wait_for_all_brokers(connection, response.version, deadline)
+    return list(response.warnings)
 
 
 async def change_quota(
@@ -183,7 +185,10 @@ async def test_access(connection: Connection, rule: Rule, deadline: Deadline) ->
     with explaining_view(connection.view.feature_level, [rule.operation]):
         answer: pb.TestAccessResponse = await connection.call_any(RIGHTS, "TestAccess", request, deadline)
     return Tested(
-        answer.allowed, _rule_from_message(answer.rule) if answer.HasField("rule") else None, answer.reason
+        answer.allowed,
+        _rule_from_message(answer.rule) if answer.HasField("rule") else None,
+        answer.reason,
+        answer.warning,
     )
 
 

@@ -23,7 +23,7 @@ from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
-from millpond.wire.credentials import ISSUERS_LEVEL
+from millpond.wire.credentials import CLIENT_ID_LEVEL, ISSUERS_LEVEL
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import MadeId, partition_of
@@ -301,7 +301,8 @@ async def repeat(
     """Replay a request from a backup, with further `fields`. Returns "", or why it was refused, as for a
     conflict in the cluster.
     """
-    if kind == "issuers" and connection.view.feature_level < ISSUERS_LEVEL:
+    issuer_level = CLIENT_ID_LEVEL if stored.get("match_client_id") else ISSUERS_LEVEL
+    if kind == "issuers" and connection.view.feature_level < issuer_level:
         return f"issuer {stored['name']} needs newer brokers"
     service, method, message, field = _KINDS[kind]
     if kind == "tokens":

@@ -8,7 +8,7 @@ import click
 
 from millpond.cli import FAILED
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import print_table
+from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 
 if TYPE_CHECKING:
@@ -161,6 +161,8 @@ def test(common: CommonOptions, principal: str, operation: Granted, resource: st
         print(f"allowed: {found.rule or found.reason}")
     else:
         print(f"refused: {found.reason}")
+    if found.warning:
+        say(f"millpond: {found.warning}")
     return 0 if found.allowed else FAILED
 
 

@@ -49,6 +49,11 @@ def command() -> None:
     "--kubernetes", is_flag=True, help="Instead of URL: trust the Kubernetes cluster that runs the brokers."
 )
 @click.option("--no-console", is_flag=True, help="Do not offer this provider for signing in to the console.")
+@click.option(
+    "--match-client-id",
+    is_flag=True,
+    help="If a token has no `aud`, compare its `client_id` with the audience.",
+)
 @click.option("--replace", is_flag=True, help="Replace all settings of an issuer of this name.")
 @common
 def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None, **options: Any) -> None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import os
 from typing import TYPE_CHECKING
 
 import click
 
 from millpond.cli.app import Command
-from millpond.cli.output import print_table
+from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.wire.errors import Unauthenticated
 
 if TYPE_CHECKING:
     from millpond.admin.access import Identity
@@ -18,7 +21,9 @@ if TYPE_CHECKING:
 @click.command("whoami", cls=Command)
 @common
 def command(common: CommonOptions) -> None:
-    """Show who you are signed in as, with your groups, roles and rights.
+    """Show who you are signed in as, with your groups, roles and permissions.
+
+    If a JWT is rejected, this prints the claims that identify it.
 
     Examples:
       millpond whoami
@@ -27,7 +32,11 @@ def command(common: CommonOptions) -> None:
     async def work(client: Client) -> Identity:
         return await client.admin.identify()
 
-    me = with_client(common, work)
+    try:
+        me = with_client(common, work)
+    except Unauthenticated:
+        _print_claims()
+        raise
     rights = [" ".join(right) for right in me.rights or ()]
     if common.as_objects:
         common.print_object(me.as_dict() | {"groups": list(me.groups), "rights": rights})
@@ -36,3 +45,12 @@ def command(common: CommonOptions) -> None:
     for kind, values in ("group", me.groups), ("role", me.roles), ("right", rights):
         rows += [(kind, value) for value in values]
     print_table(("WHAT", "VALUE"), rows)
+
+
+def _print_claims() -> None:
+    from millpond._transport.authorization import authorization_of, claims_of  # noqa: PLC0415 - slow to load
+
+    if claims := claims_of(authorization_of(os.environ)):
+        names = "iss", "aud", "sub", *(name for name in ("azp", "client_id") if name in claims)
+        shown = (f"{name}={json.dumps(claims[name])}" if name in claims else f"no {name}" for name in names)
+        say(f"millpond: the rejected token has {', '.join(shown)}")

@@ -9,7 +9,7 @@ import { refresh, useData, useLoad } from "./loading.js";
 import { Empty, Notice, Page, Spinner } from "./parts.js";
 import { Role } from "./role.js";
 import { identity } from "./session.js";
-import { finishSignIn, SignIn, signOut } from "./sign-in.js";
+import { CopyToken, finishSignIn, SignIn, signOut } from "./sign-in.js";
 import { ThemeChoice } from "./theme.js";
 import { Toasts } from "./toasts.js";
 
@@ -31,6 +31,7 @@ function Sidebar({ sections, me }) {
       <div class="account">
         <a href="./docs">HTTP API</a>
         <${ThemeChoice} />
+        <${CopyToken} me=${me} />
         ${hasCredential() && html`<div><span>${me?.name}</span><button type="button" class="small" onClick=${signOut}>Sign out</button></div>`}
       </div>
     </header>`;

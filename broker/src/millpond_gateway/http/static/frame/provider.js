@@ -48,6 +48,8 @@ export async function returnFromProvider() {
   if (!state || answer.state !== state) throw new Error("This sign-in was not started in this tab, or is over. Sign in again.");
   // One provider's code must never be sent to another (RFC 9207).
   if (answer.iss && answer.iss !== provider.url) throw new Error(`The answer came from ${answer.iss}, and not from ${provider.name}.`);
+  // A provider may publish scopes that this client is not allowed to request. The least important one is last.
+  if (answer.error === "invalid_scope" && provider.scopes.length > 1) return goToProvider({ ...provider, scopes: provider.scopes.slice(0, -1) });
   if (answer.error) {
     const reason = answer.error_description ? `${answer.error_description} (${answer.error})` : answer.error;
     throw new Error(`${provider.name} refused the sign-in: ${reason}`);
@@ -61,6 +63,8 @@ export async function returnFromProvider() {
     throw new Error(`Signing in with ${provider.name} failed: ${error.facts?.reason ?? error.message}`);
   }
 }
+
+export const issuedToken = () => sessionStorage.getItem(ISSUED);
 
 // Revokes the token that a sign-in has given this tab, if there is one. Throws ApiError.
 export async function revokeIssuedToken() {

@@ -4,7 +4,8 @@ import { api, forgetCredential, hasCredential, keepCredential } from "./api.js";
 import { html, useLayoutEffect, useRef, useState } from "./libraries.js";
 import { refresh, useData } from "./loading.js";
 import { Notice, Page } from "./parts.js";
-import { goToProvider, returnFromProvider, revokeIssuedToken, takeStored } from "./provider.js";
+import { goToProvider, issuedToken, returnFromProvider, revokeIssuedToken, takeStored } from "./provider.js";
+import { toast } from "./toasts.js";
 
 const PROBLEM = "millpond-sign-in-problem"; // what the form says when it appears, also after a reload
 
@@ -26,6 +27,13 @@ export async function signOut() {
     if (error.status !== 401) sessionStorage.setItem(PROBLEM, problem);
   }
   location.reload(); // so that nothing of what this user saw stays in memory
+}
+
+export function CopyToken({ me }) {
+  const copied = "Copied. Set MILLPOND_TOKEN to it. It works until this session ends.";
+  const copy = () => navigator.clipboard.writeText(issuedToken()).then(() => toast(copied), (error) => toast(error.message, "bad"));
+  const isFromProvider = issuedToken() && me?.name.includes(":"); // local names have no colon
+  return isFromProvider && html`<button type="button" class="small copy-token" onClick=${copy}>Copy token for the command line</button>`;
 }
 
 export function SignIn() {

@@ -1,7 +1,7 @@
 // Who may do what: the user's own rights, and the cluster's rules, roles, quotas, tokens, users and issuers.
 import {
   Action, api, Badge, bytes, Card, count, Dialog, duration, Facts, Field, html, List, Loaded, Meter, Notice, Page, PagedList, Tabs, Time,
-  useData, useQuery, useRights, useTab,
+  toast, useData, useQuery, useRights, useTab,
 } from "../frame/index.js";
 import { State } from "./states.js";
 
@@ -22,9 +22,14 @@ function Own({ me }) {
     <${List} name="rights" rows=${me.rules} columns=${RULE_COLUMNS} rowKey=${textOf} text=${textOf} empty="No rule allows you anything." />`;
 }
 
+async function addRule({ subject, operation, resource }) {
+  const { warning } = await api("GET", "/v1/access/test", { query: { principal: subject, operation, resource } });
+  await api("POST", "/v1/access/rules", { body: { subject, operation, resource } });
+  if (warning) toast(warning, "bad");
+}
+
 function NewRule({ close }) {
-  return html`<${Dialog} title="Add a rule" close=${close} label="Add" done="The rule is in effect."
-    submit=${({ subject, operation, resource }) => api("POST", "/v1/access/rules", { body: { subject, operation, resource } })}>
+  return html`<${Dialog} title="Add a rule" close=${close} label="Add" done="The rule is in effect." submit=${addRule}>
     <${Field} label="Who" name="subject" required hint="A principal, role:NAME, tenant:NAME, or * for everyone." />
     <${Field} label="May" name="operation" options=${OPERATIONS} />
     <${Field} label="Resource" name="resource" required hint="topic:NAME, group:NAME, mqtt:FILTER or cluster. A name that ends in * is a prefix." />
