@@ -89,3 +89,11 @@ def test_the_application_from_celery_has_its_result_and_its_continuation(place):
         with printing("python upload.py") as results:
             assert list(results) == ["64/cat.png\n"]
         assert "published pets\n" in lines
+
+
+def test_one_function_runs_under_celery_and_millpond(place):
+    pytest.importorskip("celery")
+    calls = "job = welcome_task.enqueue(1); app.run(burst=True);"
+    calls += "print(job.result(), welcome_celery.apply([2]).get())"
+    with printing(f"python -c 'from both import *; {calls}'") as lines:
+        assert "welcomed 1 welcomed 2\n" in list(lines)

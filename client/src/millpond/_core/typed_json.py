@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar, overload
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
 from millpond._core.plain_values import PlainTests
+from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import unknown_field
 from millpond.wire.errors import InvalidRecord
 
@@ -325,6 +326,8 @@ def _encode_nested(value: object) -> object:
     kind: type = type(value)
     if is_numpy(kind):
         return to_plain(value)
+    if is_string_like(value):
+        return plain_string(value)
     if not is_pydantic(kind):
         raise TypeError(f"{kind.__name__} has no JSON form")
     return msgspec.Raw(_dump_pydantic(kind, _adapter(kind), value))

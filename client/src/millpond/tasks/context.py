@@ -39,7 +39,7 @@ from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
 from millpond.tasks._steps.undoing import CONTINUE_AS
 from millpond.tasks._steps.waits import Until
-from millpond.tasks._values.annotations import converter_of
+from millpond.tasks._values.annotations import converter_for
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.session import new_id
 from millpond.tasks.task import Prepared
@@ -297,7 +297,7 @@ class Current(StepCalls):
     def _emit(self, item: Any) -> tuple[Stepper, bool]:
         """Queue an item. Returns the state of the pass, and whether too much is unstored."""
         try:
-            value = converter_of(type(item)).encode(item)
+            value = converter_for(item).encode(item)
         except TypeError as error:
             raise InvalidRecord(reason=f"the item cannot be emitted: {error}") from None
         if len(value) > self._app.value_bytes_max:

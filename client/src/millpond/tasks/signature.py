@@ -9,7 +9,6 @@ What the JSON does not say travels beside it, as a shape.
 from __future__ import annotations
 
 import inspect
-import math
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -23,9 +22,11 @@ from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond.tasks._advice import advice_on_arguments
 from millpond.tasks._declared_types import schema_of
-from millpond.tasks._values.restoring import received_value
+from millpond.tasks._values.classes import Unstorable
+from millpond.tasks._values.restoring import Reader, received_value
 from millpond.tasks._values.shape import Shape, Tell, decode_shape
 from millpond.tasks._values.storing import sent_value, shape_beside
+from millpond.tasks._values.untyped import is_plain, untyped_value
 from millpond.tasks._warnings import warn
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 
@@ -70,7 +71,7 @@ class Signature:
                 hint = dict[str, hint]  # type: ignore[valid-type] # as above
             self._hints[name] = hint
         self._untyped = {name for name in self._hints if hints.get(name, Any) in (Any, object)}
-        """The parameters without a type, which take only plain JSON."""
+        """The parameters without a type."""
         self._converters = {
             name: self._converter(f"parameter {name!r}", hint) for name, hint in self._hints.items()
         }
@@ -96,6 +97,9 @@ class Signature:
 
     def _warn(self, what: str, difference: str) -> None:
         warn(self._task, what, f"{what} does not arrive as it was sent: {difference}")
+
+    def _reject(self, reason: str) -> None:
+        raise InvalidArguments(task=self._task, reason=reason)
 
     def _described(self, parameter: inspect.Parameter) -> Parameter:
         name = parameter.name
@@ -136,7 +140,7 @@ class Signature:
         arguments = encode(values)
         if not shapes:
             return arguments, NULL
-        tell = partial(self._warn, "the call")
+        tell = partial(self._warn, "the call") if self._untyped.isdisjoint(shapes) else self._reject
         return arguments, shape_beside(arguments, Shape(parts=shapes), self._bytes_max, tell)
 
     def encode_result(self, result: object) -> tuple[bytes, Raw]:
@@ -167,8 +171,8 @@ class Signature:
     def _encode_one(self, name: str, value: Any, tell: Tell) -> tuple[bytes, Shape | None]:
         converter = self._converters[name]
         try:
-            if name in self._untyped:
-                check_plain(value)
+            if name in self._untyped and not is_plain(value):
+                return untyped_value(value)
             if name in self._untyped or (type(value) is self._hints[name] and type(value) in _EXACT):
                 return converter.encode(value), None
             data, shape = sent_value(value, converter, tell)
@@ -181,7 +185,7 @@ class Signature:
                 raise TypeError(
                     f"{type(value).__name__} is not {inspect.formatannotation(self._hints[name])}"
                 )
-        except (InvalidRecord, TypeError, RecursionError) as error:
+        except (InvalidRecord, Unstorable, TypeError, RecursionError) as error:
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
         if isinstance(value, _SETS):  # a unique key must not depend on the order of hashes
             return encode(sorted(json.decode(data), key=encode)), None
@@ -204,7 +208,7 @@ class Signature:
                 values[name] = decode(self._converters[name], bytes(raw))
             if shape != NULL:
                 for name, part in (decode_shape(shape) or Shape()).parts.items():
-                    values[name] = received_value(values[name], part, self._converters[name])
+                    values[name] = self._restored(name, values[name], part)
         except Exception as error:  # the validators of the program's models may raise anything
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
         for name in self._required.difference(values):  # raises for the first one, if there is any
@@ -215,20 +219,7 @@ class Signature:
         bound.apply_defaults()
         return bound.args, bound.kwargs
 
-
-def check_plain(value: Any) -> None:
-    """Raise TypeError for a value that would come back from JSON as something else."""
-    if isinstance(value, dict) and all(type(key) is str for key in value):
-        value = list(value.values())
-    if isinstance(value, list | tuple):
-        for item in value:
-            check_plain(item)
-        return
-    if value is None or type(value) in (str, int, bool):
-        return
-    if type(value) is float and math.isfinite(value):
-        return
-    raise TypeError(
-        f"this {type(value).__name__} is not plain JSON; annotate the parameter with its type, "
-        "or for a row of a database, pass its id"
-    )
+    def _restored(self, name: str, read: Any, shape: Shape) -> Any:
+        if shape.is_untyped and name in self._untyped:
+            return Reader(keeps_types=True).restored(read, shape)
+        return received_value(read, shape, self._converters[name])

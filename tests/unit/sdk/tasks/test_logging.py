@@ -266,3 +266,15 @@ def test_a_worker_warns_of_no_tasks_and_of_a_queue_without_any(app, caplog, caps
 def test_a_wrong_option_is_refused(app, key):
     with pytest.raises(InvalidConfig, match=key):
         app.running().run(**{key: "loud"})
+
+
+@pytest.mark.parametrize("level", [None, "info"])
+def test_client_libraries_log_info_only_if_the_user_sets_a_level(bare, level, monkeypatch):
+    bare()
+    monkeypatch.setattr(logging.getLogger("stripe"), "level", logging.INFO)
+    names = ["shop", "stripe", "httpx", "azure.core.pipeline"]
+    with process_logging(LogOptions(level=level)) as logs:
+        logs.take_root()
+        enabled = [name for name in names if logging.getLogger(name).isEnabledFor(logging.INFO)]
+    assert enabled == (names if level else names[:2])
+    assert logging.getLogger("httpx").level == logging.NOTSET

@@ -5,6 +5,7 @@ To find the shape, the value is encoded and decoded again. Then what was *sent* 
 
 The result of a step gets its types back, also where the annotation is missing or says `Any`. Arguments, the
 results of tasks, signals and messages keep their JSON form there, and the program is told of that.
+`untyped` has the exception: a few standard types, for parameters without an annotation.
 
 Restoring never imports a module, since the names of classes come from stored data.
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect
 
+from millpond._core.strings import is_string_like
 from millpond._core.typed_json import Json
 
 OPEN: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType)
@@ -33,6 +34,11 @@ def converter_of(annotation: Any) -> Json[Any]:
     except TypeError:  # such an annotation cannot be cached
         return Json(annotation)
     return _cached(annotation)
+
+
+def converter_for(value: object) -> Json[Any]:
+    """Return the converter for a value that has no annotation. Raises TypeError."""
+    return converter_of(str if is_string_like(value) else type(value))
 
 
 def result_converter(function: Callable[..., Any]) -> Json[Any] | None:
@@ -83,7 +89,10 @@ def has_part(converter: Json[Any], kinds: tuple[type, ...]) -> bool:
     if needs_pydantic(converter):  # its parts cannot be seen
         return True
     seen: set[int] = set()
-    to_visit: list[object] = [msgspec.inspect.type_info(converter._annotation)]  # noqa: SLF001 - not for users
+    try:
+        to_visit: list[object] = [msgspec.inspect.type_info(converter._annotation)]  # noqa: SLF001 - not for users
+    except (TypeError, NameError):  # a Pydantic dataclass with a field that msgspec does not support
+        return True
     while to_visit:
         part = to_visit.pop()
         if isinstance(part, kinds):

@@ -19,6 +19,7 @@ import msgspec.inspect
 from msgspec import Raw, Struct, json
 
 from millpond._core.arrays import is_numpy, to_plain
+from millpond._core.strings import is_string_like, plain_string
 from millpond._core.typed_json import is_model, is_pydantic
 from millpond.tasks._values.annotations import converter_of
 
@@ -76,6 +77,8 @@ def kind_of(value: object) -> type:
     kind = Path if isinstance(value, Path) else type(value)
     if BY_NAME.get(kind.__name__) is kind or is_described_by_class(kind):
         return kind
+    if is_string_like(value):
+        return str
     for base in (tuple, set, frozenset):
         if issubclass(kind, base):
             return base
@@ -107,6 +110,8 @@ def _encode_other(value: object) -> object:
         return str(value)
     if is_numpy(type(value)):
         return to_plain(value)
+    if is_string_like(value):
+        return plain_string(value)
     if is_pydantic(type(value)):
         return Raw(converter_of(type(value)).encode(value))
     raise TypeError(f"{type(value).__name__} has no JSON form")

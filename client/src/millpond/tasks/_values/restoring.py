@@ -126,7 +126,8 @@ class Reader:
         }
         if isinstance(read, dict):
             keys = _restored_keys(read, shape) if self._keeps_types else list(read)
-            if shape.keys and self._is_open and not self._keeps_types and set(map(type, keys)) == {str}:
+            had_other_keys = shape.keys not in ((), ("str",))
+            if had_other_keys and self._is_open and not self._keeps_types and set(map(type, keys)) == {str}:
                 self._note("the keys arrive as str; annotate the dict with their type", path)
             read.clear()  # a dict of another class, such as a defaultdict, stays that
             read.update(dict(zip(keys, parts.values(), strict=True)))

@@ -28,6 +28,8 @@ class Shape(Struct, frozen=True, omit_defaults=True):
     """The type of each key of a dict, or the one type of all."""
     ignores_annotation: bool = False
     """Whether the value did not fit its function's annotation."""
+    is_untyped: bool = False
+    """Whether this is an argument for a parameter without an annotation, which keeps its types."""
     is_by_pydantic: bool = False
     """Whether a step's result was written by an annotation that only Pydantic can follow."""
     lost: str = ""

@@ -14,10 +14,18 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.arrays import is_numpy, layout_of, to_plain, with_layout
+from millpond._core.strings import is_string_like
 from millpond._core.typed_json import Json
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
-from millpond.tasks._values.annotations import BEYOND_EQUALITY, OPEN, converter_of, has_part, needs_pydantic
+from millpond.tasks._values.annotations import (
+    BEYOND_EQUALITY,
+    OPEN,
+    converter_for,
+    converter_of,
+    has_part,
+    needs_pydantic,
+)
 from millpond.tasks._values.classes import (
     FROM_PLAIN,
     PLAIN,
@@ -64,7 +72,7 @@ def stored_value(
             encoded = encode(comparison.shape_of(value, read))
             if len(data) + len(encoded) <= bytes_max:
                 return StoredValue(Raw(data), Raw(encoded))
-    plain, shape = _copy_of(value)
+    plain, shape = copy_of(value)
     if converter is not None:
         shape = replace(shape or Shape(), ignores_annotation=True)
     return StoredValue(plain, Raw(encode(shape)))
@@ -83,7 +91,7 @@ def _stored_by_pydantic(value: object, converter: Json[Any]) -> StoredValue:
     return StoredValue(Raw(data), Raw(encode(shape)))
 
 
-def _copy_of(value: object) -> tuple[Raw, Shape | None]:
+def copy_of(value: object) -> tuple[Raw, Shape | None]:
     """Return the JSON and the shape from which a value is made without an annotation. Raises Unstorable."""
     try:
         data = encode_any(value)
@@ -114,7 +122,7 @@ def sent_to_job(value: object, bytes_max: int = VALUE_BYTES_MAX) -> tuple[bytes,
     """Return the JSON and the shape of a signal or a message. Only its reader knows the annotation, and so
     whether a part is lost. Raises InvalidRecord and TypeError.
     """
-    data = converter_of(type(value)).encode(value)
+    data = converter_for(value).encode(value)
     return data, shape_beside(data, _shape_of_sent(value, json.decode(data), is_open=True), bytes_max)
 
 
@@ -174,7 +182,7 @@ class _Comparison:
             if isinstance(sent, type(read)):
                 with suppress(Unstorable):
                     if self._keeps_types:
-                        return Shape(copy=_copy_of(sent))
+                        return Shape(copy=copy_of(sent))
                 differs = arrives_as(type(sent).__name__, read)
         # JSON keeps a time's offset, but not the name of its zone.
         if isinstance(sent, datetime) and isinstance(sent.tzinfo, ZoneInfo) and isinstance(read, datetime):
@@ -266,7 +274,7 @@ def _undoing_of_change(sent: Any, read: Any, field: str) -> Shape | None:
     if written == _json_of_field(read, field):
         return None
     with suppress(Unstorable):
-        copy = _copy_of(part)
+        copy = copy_of(part)
         if bytes(copy[0]) in written:  # what a serializer hides must not travel in the shape
             return Shape(copy=copy)
     return Shape(differs="its class converts it again; make the validator keep a value that it has converted")
@@ -286,7 +294,7 @@ def _has_lost_type(sent: Any, read: Any) -> bool:
     """Whether a value was read as plain JSON, and its shape has to name its type. A subclass of a JSON type
     comes back as that JSON type, unless this module knows how to make it.
     """
-    if type(sent) is type(read) or type(read) not in PLAIN:
+    if type(sent) is type(read) or type(read) not in PLAIN or is_string_like(sent):
         return False
     if type(sent) in FROM_PLAIN or is_described_by_class(type(sent)):
         return True

@@ -25,6 +25,13 @@ from millpond.wire.errors import InvalidConfig
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("text", "json")
+CLIENT_LIBRARIES: Final = (
+    *("httpx", "httpx2", "httpcore", "urllib3", "requests", "aiohttp", "websockets", "backoff"),
+    *("boto3", "botocore", "aiobotocore", "s3transfer", "azure", "google", "googleapiclient"),
+    *("openai", "anthropic", "stripe", "twilio", "slack_sdk"),
+    *("elasticsearch", "elastic_transport", "opensearch"),
+)
+"""Loggers that stay at WARNING by default. Their INFO lines can contain URLs and headers with secrets."""
 
 _STANDARD_ATTRIBUTES: Final = frozenset((*vars(logging.makeLogRecord({})), "message", "asctime"))
 _log: Final = logging.getLogger("millpond")
@@ -131,6 +138,10 @@ class ProcessLogging:
             root.setLevel(logging.INFO)
             leave.callback(root.setLevel, logging.WARNING)
             self.set_level(_log, _log.level or logging.WARNING)
+            for library in map(logging.getLogger, CLIENT_LIBRARIES):
+                if library.level == logging.NOTSET:
+                    library.setLevel(logging.WARNING)
+                    leave.callback(library.setLevel, logging.NOTSET)
         basic_config = logging.basicConfig
 
         def leave_and_configure(**options: Any) -> None:

@@ -1,0 +1,18 @@
+"""Recognizes values that stand for a string: subclasses of `str`, and Django's lazy text."""
+
+from __future__ import annotations
+
+import sys
+from enum import Enum
+
+
+def is_string_like(value: object) -> bool:
+    """Whether a value is serialized as a plain string. Enums are not, since they can keep their types."""
+    if isinstance(value, str):
+        return not isinstance(value, Enum)
+    return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
+
+
+def plain_string(value: object) -> str:
+    """Return an exact `str`. `str(value)` is not enough, because a subclass may return itself."""
+    return str.__str__(value if isinstance(value, str) else str(value))
