@@ -228,6 +228,9 @@ async def test_client_id_replaces_a_missing_audience_only_while_the_option_is_se
     assert decode_snapshot(encode_snapshot(image)) == image
     await admin.add_issuer("apps", provider.url, audience="shop", replace=True)
     assert "'aud' is missing" in await identify(corp, token)
+    # The previous release must be able to read the snapshot while no issuer has the option.
+    images = image, corp.served.broker.metadata()
+    assert [b"match_client_id" in encode_snapshot(each) for each in images] == [True, False]
 
 
 async def test_the_client_id_option_waits_for_its_feature_level(corp, provider):

@@ -10,7 +10,8 @@ def is_string_like(value: object) -> bool:
     """Whether a value is serialized as a plain string. Enums are not, since they can keep their types."""
     if isinstance(value, str):
         return not isinstance(value, Enum)
-    return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
+    lazy = getattr(sys.modules.get("django.utils.functional"), "Promise", ())
+    return isinstance(value, lazy) and hasattr(value, "casefold")  # a lazy list is no string
 
 
 def plain_string(value: object) -> str:

@@ -17,13 +17,14 @@ from typing import Any, Final
 
 from msgspec import Raw, json
 
+from millpond._core.strings import is_string_like
 from millpond._core.typed_json import Json, decode_strictly
 from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond.tasks._advice import advice_on_arguments
 from millpond.tasks._declared_types import schema_of
 from millpond.tasks._values.classes import Unstorable
-from millpond.tasks._values.restoring import Reader, received_value
+from millpond.tasks._values.restoring import received_value
 from millpond.tasks._values.shape import Shape, Tell, decode_shape
 from millpond.tasks._values.storing import sent_value, shape_beside
 from millpond.tasks._values.untyped import is_plain, untyped_value
@@ -104,12 +105,18 @@ class Signature:
     def _described(self, parameter: inspect.Parameter) -> Parameter:
         name = parameter.name
         default = None
-        if parameter.default is not parameter.empty:
+        if parameter.default is not parameter.empty and self._is_declared_default(name, parameter.default):
             with suppress(InvalidArguments):
                 default = json.decode(self._encode_one(name, parameter.default, lambda _: None)[0])
         is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         is_required = parameter.default is parameter.empty and not is_many
         return Parameter(name, inspect.formatannotation(self._hints[name]), is_required, default)
+
+    def _is_declared_default(self, name: str, default: object) -> bool:
+        """Unique keys and digests include declared defaults, so no release may declare further kinds."""
+        if name in self._untyped or is_string_like(default):
+            return is_plain(default)
+        return True
 
     def schema(self) -> bytes:
         """Return the JSON Schema of the types that `decode` takes."""
@@ -220,6 +227,6 @@ class Signature:
         return bound.args, bound.kwargs
 
     def _restored(self, name: str, read: Any, shape: Shape) -> Any:
-        if shape.is_untyped and name in self._untyped:
-            return Reader(keeps_types=True).restored(read, shape)
+        if shape.is_untyped and shape.copy and name not in self._untyped:  # a deploy added an annotation
+            return received_value(read, shape.copy[1], self._converters[name], self._tells[name])
         return received_value(read, shape, self._converters[name])

@@ -98,3 +98,9 @@ def test_they_pass_through_steps_signals_output_and_results(tmp_path):
 
     with closing(app):
         assert asyncio.run(run()) == [{"RED": ["RED", "RED"]}] * 2 + ["RED"] * 2
+
+
+def test_defaults_are_declared_as_before_so_that_unique_keys_do_not_change():
+    def sync(age=KEPT[3], color=Color.RED, title: str = STRINGS[1], count=1): ...
+
+    assert [each.default for each in Signature("t", sync).parameters] == [None, None, None, 1]

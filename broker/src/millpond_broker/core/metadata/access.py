@@ -45,7 +45,7 @@ def to_values(access: AccessImage) -> dict[str, Any]:
         "users": {name: _user_values(user) for name, user in access.users.items()},
         "rights": stored.to_values(access.rights),
         "withdrawals": access.has_withdrawals,
-        "issuers": {name: asdict(issuer) for name, issuer in access.issuers.items()},
+        "issuers": {name: _issuer_document(issuer) for name, issuer in access.issuers.items()},
     }
     non_empty = {name: part for name, part in parts.items() if part}
     return {"access": non_empty} if non_empty else {}
@@ -93,3 +93,10 @@ def _to_issuer(settings: dict[str, Any], provider: dict[str, Any] | None, **stat
         return Issuer(IssuerSettings(**settings), None, **state)
     provider = provider | {name: tuple(provider[name]) for name in ("keys", "scopes")}
     return Issuer(IssuerSettings(**settings), Provider(**provider), **state)
+
+
+def _issuer_document(issuer: Issuer) -> dict[str, Any]:
+    document = asdict(issuer)
+    if not issuer.settings.match_client_id:
+        del document["settings"]["match_client_id"]  # brokers below level 24 reject the key
+    return document

@@ -8,8 +8,6 @@ from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
-from msgspec.structs import replace
-
 from millpond._core.strings import is_string_like, plain_string
 from millpond.tasks._values.shape import Shape
 from millpond.tasks._values.storing import copy_of
@@ -30,12 +28,15 @@ def is_plain(value: Any) -> bool:
 def untyped_value(value: object) -> tuple[bytes, Shape | None]:
     """Return the JSON and the shape of an argument. Raises TypeError and Unstorable."""
     data, shape = copy_of(_as_received(value))
-    return bytes(data), shape and replace(shape, is_untyped=True)
+    # Workers of the previous release restore types only from a copy.
+    return bytes(data), shape and Shape(copy=(data, shape), is_untyped=True)
 
 
 def _as_received(value: Any) -> Any:
     """Return the value that the task will get. A subclass, such as a Django choice, becomes its base type."""
-    if isinstance(value, dict) and all(map(_is_string, value)):
+    if isinstance(value, dict):
+        if not all(map(_is_string, value)):
+            raise TypeError("JSON has only string keys; annotate the parameter, as in dict[int, str]")
         return {plain_string(key): _as_received(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return list(map(_as_received, value))
