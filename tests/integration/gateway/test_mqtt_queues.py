@@ -295,6 +295,21 @@ async def test_queues_are_administered_by_messages(queues, queue, monkeypatch):
     await admin.leave()
 
 
+@pytest.mark.parametrize("binds_later", [False, True])
+@pytest.mark.parametrize("given", [{}, {"depth": 100_000}])
+async def test_a_bound_queue_has_only_an_explicit_depth(queues, queue, connection, given, binds_later):
+    device = Device(queues, "admin")
+    binds = {"binds": [f"{queue}/#"]}
+    first = {"name": queue, "partitions": 1, **given, **({} if binds_later else binds)}
+    await device.ok("$admin/queue/create", json.dumps(first))
+    await device.subscribe(f"$queue/{queue}", consumer_group="workers")
+    if binds_later:
+        await device.ok(f"$admin/queue/{queue}/config", json.dumps(binds))
+    (group,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
+    assert group.settings.depth == given.get("depth")
+    await device.leave()
+
+
 async def test_a_queue_that_cannot_be_made_binds_nothing(queues, queue):
     admin = Device(queues, "admin")
     wanted = {"name": queue, "partitions": 9000, "binds": [f"{queue}/#"]}

@@ -26,7 +26,7 @@ from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.provider import URL, SimulatedProvider, name_at
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import Program, RunContext
-from tests.sim.mixed.watch import UNWATCHED
+from tests.sim.mixed.watch import SHORT_LIVED, UNWATCHED
 
 TOPIC: Final = DEBEZIUM_HEARTBEATS + UNWATCHED + "sights"
 """It begins with two underscores, and has to behave as any other topic."""
@@ -40,7 +40,12 @@ CONFIG: Final[dict[str, Any]] = {
     "compression": "gzip",
     "catch_up_rate": 1 << 30,
 }
-TOPICS: Final = {TOPIC: {"partitions": 1, "config": CONFIG}}
+TOPICS: Final = {
+    TOPIC: {"partitions": 1, "config": CONFIG},
+    SHORT_LIVED: {"partitions": 1, "config": {"retention_ms": 1000, "segment_ms": 1000}},
+}
+EXPIRY_SECONDS: Final = 5.0
+"""Within this time, retention has deleted what no queue needs from SHORT_LIVED."""
 CHECKS: Final = (
     "topic",
     "queue",
@@ -62,6 +67,27 @@ CHECKS: Final = (
 def _check(what: str, found: object, expected: object) -> None:
     if found != expected:
         raise Anomaly("wrong-answer", f"{what} is {found!r}, and not {expected!r}")
+
+
+def begin(context: RunContext) -> None:
+    """Start the programs."""
+    AdminCaller(context)
+    StoppedGroup(context, "stopped group")
+
+
+class StoppedGroup(Program):
+    """Rule Q12: retention waits for a queue without workers, but only until the queue's TTL."""
+
+    async def once(self, client: Client) -> None:
+        expires = self.world.seed % 2 == 0
+        await client.admin.alter_queue(SHORT_LIVED, "stopped", ttl=1 if expires else 365 * 86_400)
+        async with client.producer() as producer:
+            ack = await producer.send(SHORT_LIVED, b"reading")
+        await asyncio.sleep(EXPIRY_SECONDS)
+        (start,) = (await client.admin.list_offsets(SHORT_LIVED)).values()
+        if self.context.is_faultless or not expires:
+            _check("whether retention has deleted a backlog", start > ack.offset, expires)
+        self.stopping = True
 
 
 class AdminCaller(Program):
@@ -120,7 +146,7 @@ class AdminCaller(Program):
             for message in await worker.poll(timeout=5):
                 await message.nack(delay=86_400, reason=name)
         await admin.retry_now(TOPIC, name)
-        await asyncio.sleep(self.random.random())  # the leader may change
+        await asyncio.sleep(self.random.random() / 2)  # the leader may change
         due = [it.id for it in await admin.peek(TOPIC, name, state="waiting", reason=name)]
         _check("what still waits after a retry", due, [])
         await admin.purge(TOPIC, name)

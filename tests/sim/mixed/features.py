@@ -223,7 +223,7 @@ FEATURES: Final = (
     Feature("receipts", receivers.Receiver, lambda context: context.own_topics.update(receivers.TOPICS)),
     Feature("tunnels", tunnels.TunnelClient, lambda context: context.own_topics.update(tunnels.TOPICS)),
     Feature("sendfile", from_files.begin),
-    Feature("tour", admin_calls.AdminCaller, lambda context: context.own_topics.update(admin_calls.TOPICS)),
+    Feature("tour", admin_calls.begin, lambda context: context.own_topics.update(admin_calls.TOPICS)),
     Feature("tasks", orders.begin),
     Feature("standby", standby.begin, standby.shape),
 )

@@ -8,6 +8,7 @@ from millpond._transport.admin import queues as queue_calls
 from millpond._transport.admin import topics as topic_calls
 from millpond.receipts import Receipts
 from millpond.wire.errors import MillpondError
+from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.queues.backlog import Backlogs
 from millpond_broker.queues.dispatcher import Dispatcher
@@ -110,5 +111,17 @@ SETTINGS: Final = (
         ("not-given-up",),
         ((Outcomes, "_time_limit", lambda *_arguments: (0, float("inf"))),),
         trial_of("time limit"),
+    ),
+    Mutant(
+        "an early retry leaves the due time (rule Q24)",
+        ("wrong-answer",),
+        ((AvailableRecords, "make_due", lambda *_arguments: None),),
+        scenario("tour", seconds=8, writers=0, admin_caller_rests=0.1),
+    ),
+    Mutant(
+        "retention waits for expired messages (rule Q12)",
+        ("wrong-answer",),
+        ((Backlogs, "_are_expired", lambda *_arguments: False),),
+        scenario("tour", seconds=8, writers=0),
     ),
 )

@@ -26,6 +26,8 @@ from tests.sim.cluster.world import Anomaly, World
 from tests.sim.loop import OWNER
 from tests.sim.mixed.model import EXPIRING, Act, Entry, Log, Model, Part, Topic, Write, name_of
 
+SHORT_LIVED = "bank-expiring"
+"""An unwatched topic with a short retention."""
 UNWATCHED = "bank-"
 """Begins the names of topics that the model leaves out."""
 ANYWHERE = 1 << 62
@@ -122,7 +124,8 @@ class Watch:
         for topic_id, found in image.topics.items():
             if not (is_internal(topic_id) or found.name.endswith(DEAD_LETTERS) or UNWATCHED in found.name):
                 self._follow(found)
-            elif UNWATCHED in found.name and found.config.restoring:  # it begins where its backup did
+            elif (UNWATCHED in found.name and found.config.restoring) or found.name.endswith(SHORT_LIVED):
+                # It begins where its backup did, or its own program checks what retention deletes.
                 for number in range(len(found.partitions)):
                     self._invariants.trimmed[topic_id, number] = ANYWHERE
 

@@ -295,12 +295,22 @@ class Backlogs:
             if state is None:
                 is_needed = True
             elif state.first_accepted(state.progress.head) < end:
-                is_needed = is_needed or not self._is_given_up(group, settings, partition, end)
+                if not self._are_expired(settings, state, partition, end):
+                    is_needed = is_needed or not self._is_given_up(group, settings, partition, end)
                 behind.append((group, state))
         if is_cut or not is_needed:
             for group, state in behind:
                 self._count_deleted_unsettled(group, partition, state, end)
         return is_needed
+
+    def _are_expired(
+        self, settings: QueueSettings, state: LeaseTable, partition: Partition, end: int
+    ) -> bool:
+        """Whether the messages before `end` are past a queue's TTL, and none of them can be in use."""
+        is_in_use = len(state.receipts) or len(state.letters) or any(it.held for it in state.workers.values())
+        if settings.ttl_ms is None or is_in_use:
+            return False
+        return self._has_waited(partition, end, settings.ttl_ms)
 
     def _is_given_up(self, group: str, settings: QueueSettings, partition: Partition, end: int) -> bool:
         """Whether a queue is abandoned, and its messages before `end` have been warned of for long enough."""

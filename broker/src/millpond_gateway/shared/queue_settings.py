@@ -25,3 +25,6 @@ JSON_TYPES: Final[Mapping[str, Any]] = {
     for name, each in QUEUE_SETTINGS.items()
 }
 """For each setting's name, the type against which msgspec checks a value."""
+
+MQTT_CATALOG: Final = "mqtt.queues"
+"""The compacted topic with the settings of the queues that were created over MQTT."""

@@ -25,8 +25,8 @@ from millpond_gateway.mqtt.queues.settings import DEFAULTS, Settings, StoredSett
 from millpond_gateway.mqtt.queues.webhooks import NO_WEBHOOK, Webhooks
 from millpond_gateway.mqtt.routing.filters import matches
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.queue_settings import MQTT_CATALOG as TOPIC
 
-TOPIC: Final = "mqtt.queues"
 FIRST_USE: Final = "+"
 """The key prefix for queues that were created on first use. No topic's name begins with it."""
 RETRY_SECONDS: Final = 1.0

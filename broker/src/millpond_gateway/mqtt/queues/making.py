@@ -231,11 +231,30 @@ class QueueAdmin:
             if differing := _differing(found, wanted):
                 with suppress(Forbidden) if differing <= same else nullcontext():
                     await admin.alter_queue(topic, found.group, **wanted)
+        if before is not None and "depth" not in changes and settings.depth != before.depth:
+            settings = await self._remove_default_depth(topic, settings, groups)
         stored = None if before is None else msgspec.structs.asdict(before)
         if (new := msgspec.structs.asdict(settings)) != stored:
-            is_same = stored is not None and stored | {"chosen": settings.chosen} == new
+            implied = {name: new[name] for name in ("chosen", "depth") if name not in changes}
+            is_same = stored is not None and stored | implied == new
             with suppress(Forbidden) if is_same else nullcontext():
                 await self._catalog.store(topic, settings, with_webhook=not HIDDEN.isdisjoint(changes))
+
+    async def _remove_default_depth(
+        self, topic: str, settings: Settings, groups: Sequence[QueueListing]
+    ) -> Settings:
+        """Remove the default depth from the groups of a queue with bindings. Return the settings in effect:
+        if this client may not change the groups, the depth stays until another client changes the queue.
+        """
+        admin = (await self._cluster.client()).admin
+        try:
+            for found in groups:
+                if found.settings.depth == DEFAULTS.depth:
+                    await admin.alter_queue(topic, found.group, depth=None)
+        except Forbidden as error:
+            _log.warning("the queue %s keeps its depth, and drops copies when it is full: %s", topic, error)
+            return msgspec.structs.replace(settings, depth=DEFAULTS.depth)
+        return settings
 
     async def _configure_topic(self, topic: str, settings: Settings, changes: dict[str, Any]) -> None:
         """Apply `changes` to the queue's topic. Its other settings stay, since other tools may

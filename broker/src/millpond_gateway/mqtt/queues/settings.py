@@ -85,6 +85,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     batch: Annotated[int, msgspec.Meta(ge=1, le=10_000)] | None = None
     """How many unsettled jobs a worker is given, unless its Receive Maximum is lower."""
     depth: Count | None = 100_000
+    """With `binds`, the default is None: one stopped group would make all groups lose messages."""
     ttl: Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)] | None = TTL_SECONDS
     lease: Annotated[float, msgspec.Meta(ge=1, le=SECONDS_MAX)] = 30.0
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
@@ -135,6 +136,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """
         values = {name: value for name, value in self.group_settings().items() if name in only or not only}
         usual = DEFAULTS.group_settings()
+        if self.binds and self.depth is None:
+            usual["depth"] = None
         chosen = {name: it for name, it in values.items() if name in self.chosen or it != usual.get(name)}
         return chosen | {"fallbacks": values}
 
@@ -238,6 +241,9 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     fields = {name: value for name, value in changes.items() if name not in more}
     fields |= {"more": settings.more | more, "chosen": settings.chosen | touched_by(changes)}
     made = msgspec.convert(msgspec.to_builtins(settings) | fields, Settings)
+    has_default_depth = "depth" not in made.chosen and made.depth == DEFAULTS.depth
+    if made.binds and has_default_depth:
+        made = msgspec.structs.replace(made, depth=None)
     if made.more.get("fair") and made.order != "none":
         raise ValueError('fair: a queue with fair turns needs the order "none"')
     count = made.retries
