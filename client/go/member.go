@@ -5,6 +5,8 @@ import (
 	"context"
 	"crypto/rand"
 	"maps"
+	"os"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -155,9 +157,11 @@ func (m *member) attend() *Error {
 		m.link, m.hasAsked = nil, l.isOpen
 		l.cancel()
 	}()
+	host, _ := os.Hostname() // empty if it is unknown
 	_, err := m.ask(&pb.MemberRequest{Request: &pb.MemberRequest_Join{Join: &pb.JoinGroup{
 		Group: m.group, MemberId: m.id, Topics: m.topics, IsReturning: m.isReturning,
 		PreviousMemberId: m.previousID, SessionMs: proto.Uint32(uint32(m.session.Milliseconds())),
+		Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()),
 	}}})
 	for err == nil && !m.isLeaving {
 		m.heartbeat()

@@ -231,6 +231,17 @@ groups:
           summary: Group {{ $labels.group }} falls further and further behind in {{ $labels.topic }}
           description: It reads less than producers send, or nothing. Records that retention deletes first are never read.
 
+      - alert: MillpondGroupBehind
+        expr: >-
+          max by (job, group, topic) (millpond_group_lag_seconds) > 600
+          unless max by (job, group, topic) (delta(millpond_group_lag_seconds[10m])) > 30
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
+          summary: Group {{ $labels.group }} is {{ $value }} s behind in {{ $labels.topic }}
+          description: Its lag is not growing, but it has not caught up. `millpond group describe` shows the partitions.
+
       - alert: MillpondMembersStuck
         expr: max by (job, group) (millpond_group_members_stuck) > 0
         for: 1m
@@ -251,6 +262,17 @@ groups:
           runbook_url: docs/operate/runbook.md#a-task-keeps-failing
           summary: Task {{ $labels.task }} of app {{ $labels.app }} keeps failing
           description: "{{ $value }} attempts have failed. `millpond cluster status` and the console have the latest error."
+
+      - alert: MillpondQueueFailing
+        expr: >-
+          sum by (job, topic, group) (millpond_queue_streak_failed) >= 5
+          and sum by (job, topic, group) (millpond_queue_streak_failed) > sum by (job, topic, group) (millpond_queue_streak_done)
+          and max by (job, topic, group) (millpond_queue_streak_seconds) >= 15
+        labels: {severity: critical}
+        annotations:
+          runbook_url: docs/operate/runbook.md#a-queue-keeps-failing
+          summary: Queue {{ $labels.group }} on {{ $labels.topic }} keeps failing
+          description: "{{ $value }} attempts have failed. `millpond queue describe {{ $labels.topic }}` and the console have the error."
 
       - alert: MillpondDeadLetters
         # Not `increase`: after a fail-over, another broker tells of all that have died so far.
@@ -316,6 +338,18 @@ groups:
           description: >-
             Its workers finish less than is sent, and the oldest message has waited for more than ten minutes.
             `millpond queue describe {{ $labels.topic }}` shows them.
+
+      - alert: MillpondQueueBehind
+        expr: >-
+          max by (job, topic, group) (millpond_queue_oldest_seconds) > 600
+          and sum by (job, topic, group) (millpond_queue_ready - millpond_queue_waiting) > 0
+          unless sum by (job, topic, group) (deriv(millpond_queue_ready[15m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
+          summary: Queue {{ $labels.group }} on {{ $labels.topic }} is {{ $value }} s behind
+          description: Its backlog is not growing, but it is old. The queue is paused, or has too few workers.
 
       - alert: MillpondQueueUnattended
         expr: >-

@@ -34,6 +34,12 @@ BY_BROKER: Final = {
     f"millpond_attempts_streak_failed{{{TASK}}}": "4",
     f"millpond_attempts_streak_done{{{TASK}}}": "300",
     f"millpond_attempts_streak_seconds{{{TASK}}}": "80",
+    f"millpond_queue_streak_failed{{{QUEUE}}}": "4",
+    f"millpond_queue_streak_done{{{QUEUE}}}": "300",
+    f"millpond_queue_streak_seconds{{{QUEUE}}}": "80",
+    'millpond_queue_ready{topic="steady",group="g"}': "50",
+    'millpond_queue_waiting{topic="steady",group="g"}': "1",
+    'millpond_queue_oldest_seconds{topic="steady",group="g"}': "5",
     # One job of a rare task has failed three times.
     'millpond_attempts_streak_failed{app="shop",task="rare"}': "1",
     'millpond_attempts_streak_done{app="shop",task="rare"}': "0",
@@ -114,8 +120,12 @@ FAULTS: Final = {
     "MillpondGroupLagGrows": {
         'millpond_group_lag_seconds{topic="orders",partition="0",group="billing"}': "0+60"
     },
+    "MillpondGroupBehind": {
+        'millpond_group_lag_seconds{topic="orders",partition="0",group="billing"}': "900"
+    },
     "MillpondMembersStuck": {'millpond_group_members_stuck{group="billing"}': "1"},
     "MillpondTaskFailing": {'millpond_attempts_streak_failed{app="shop",task="rare"}': "3"},
+    "MillpondQueueFailing": {f"millpond_queue_streak_failed{{{QUEUE}}}": "2000"},
     "MillpondDeadLetters": {f"millpond_queue_dead_total{{{QUEUE}}}": "0+1"},
     "MillpondQueueFull": {f"millpond_queue_full{{{QUEUE}}}": "1"},
     "MillpondQueueAtDepth": {'millpond_queue_leased{topic="bounded",group="g"}': "970"},
@@ -124,6 +134,7 @@ FAULTS: Final = {
         f"millpond_queue_ready{{{QUEUE}}}": "0+100",
         f"millpond_queue_oldest_seconds{{{QUEUE}}}": "0+60",
     },
+    "MillpondQueueBehind": {'millpond_queue_oldest_seconds{topic="steady",group="g"}': "900"},
     "MillpondQueueUnattended": {f"millpond_queue_unattended_days{{{QUEUE}}}": "36"},
     "MillpondDeadLettersExpire": {'millpond_trouble{kind="dead_letters_expire"}': "1"},
     "MillpondGroupUnattended": {'millpond_trouble{kind="group_unattended"}': "1"},

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import socket
+
 import millpond.sync
 from tests.support.cli import Cli
 
@@ -64,7 +67,24 @@ def test_the_list_shows_what_workers_brought(cli: Cli) -> None:
         worker.poll(timeout=0.1)
         while "5,60" not in (shown := cli.text("queue", "list", topic)):
             pass
-    assert shown.splitlines()[1].split()[:4] == [topic, "mailers", "key", "5,60"]
+        assert f"{socket.gethostname()}-{os.getpid()}" in cli.text("queue", "describe", topic)
+    row = shown.splitlines()[1].split()
+    assert (row[:3], row[-2:]) == ([topic, "mailers", "0"], ["order=key", "retries=5,60"])
+
+
+def test_a_backlog_is_listed_retried_and_replayed(cli: Cli) -> None:
+    topic = queue_with_a_dead_letter(cli)
+    with millpond.sync.connect(cli.bootstrap) as client, client.worker(topic, group="mailers") as worker:
+        (message,) = worker.poll(timeout=30.0)
+        message.nack(delay=3600).result()
+    assert cli.text("queue", "list", topic).splitlines()[1].split()[:3] == [topic, "mailers", "1"]
+    assert cli.text("topic", "describe", topic).splitlines()[-1].split()[:3] == ["mailers", "queue", "1"]
+    assert cli.text("queue", "retry", topic) == "retried 1 message\n"
+    assert cli.text("queue", "replay", topic, "--since", "-1h").splitlines() == [
+        "1 finished message to replay, including any that were purged or are dead",
+        "replayed 1 message",
+    ]
+    assert len(cli.json("queue", "peek", topic)) == 2
 
 
 def test_settings_are_shown_and_changed(cli: Cli) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from types import SimpleNamespace
 from urllib.parse import quote
@@ -48,7 +49,7 @@ def test_a_group_shows_its_members_and_its_lag_in_records_and_time(console, grou
     page = console.open("/groups")
     search(page, group.topic)
     expect(rows(page)).to_have_count(1)
-    expect(rows(page).locator("td").nth(4)).to_have_text("3")
+    expect(rows(page).locator("td").nth(1)).to_have_text("3")
     console.check("groups")
     link(page, group.name).click()
     expect(page.get_by_role("heading", level=1)).to_contain_text(group.name)
@@ -60,6 +61,7 @@ def test_a_group_shows_its_members_and_its_lag_in_records_and_time(console, grou
     console.check("group")
     tab(page, "Members").click()
     expect(rows(page, f"{group.topic}-0, {group.topic}-1")).to_have_count(1)
+    expect(rows(page)).to_contain_text(socket.gethostname())
     button(page, "Reset offsets").click()
     expect(dialog(page)).to_contain_text("Stop all members first")
     expect(button(dialog(page), "Reset")).to_be_disabled()
@@ -114,3 +116,12 @@ def test_a_reader_can_neither_reset_nor_delete(console, gateway, group):
     page = console.open(group.view, token=console.token(*READER))
     expect(rows(page)).to_have_count(2)
     expect(changing_buttons(page)).to_have_count(0)
+
+
+def test_a_topic_names_the_groups_and_queues_that_read_it(console, gateway, group):
+    gateway.ok("POST", "/v1/queues", {"topic": group.topic, "group": "archiver"})
+    page = console.open(f"/topics/{group.topic}")
+    tab(page, "Readers").click()
+    expect(rows(page, "archiver").locator("td").nth(2)).to_have_text("8")
+    expect(link(page, group.name)).to_be_visible()
+    console.check("topic-readers")

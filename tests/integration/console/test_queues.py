@@ -176,3 +176,15 @@ def test_a_reader_sees_dead_letters_and_no_button_that_changes_them(console, fai
     link(page, "SMTPError").click()
     expect(page.get_by_label("Reason")).to_contain_text("is full")
     expect(changing_buttons(page)).to_have_count(0)
+
+
+def test_waiting_messages_are_retried_now_and_finished_ones_replayed(console, failing_queue):
+    page = console.open(failing_queue.view)
+    button(page, "Retry now").click()
+    failing_queue.until(waiting=0, ready=3)
+    button(page, "Replay").click()
+    expect(button(dialog(page), "Replay")).to_be_disabled()
+    dialog(page).get_by_label("Sent since").fill("2020-01-01T00:00")
+    expect(dialog(page)).to_contain_text("4 messages again, including any that were purged or are dead")
+    button(dialog(page), "Replay").click()
+    failing_queue.until(ready=7)

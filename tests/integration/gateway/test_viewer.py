@@ -110,6 +110,12 @@ def world(tmp_path_factory):
             taken, dead = receive(), receive()["messages"][0]
             gateway.ok("POST", "/v1/queues/settle", [{"receipt": dead["receipt"], "outcome": "reject"}])
             block_until(lambda: admin.describe_queue("orders", group="mailer").dead)
+            gateway.ok("POST", "/v1/queues", {"topic": "orders", "group": "failing"})
+            (failed,) = gateway.ok("POST", "/v1/queues/orders/receive?group=failing&max=1&wait=30")[
+                "messages"
+            ]
+            nack = {"receipt": failed["receipt"], "outcome": "nack", "delay": 3600}
+            gateway.ok("POST", "/v1/queues/settle", [nack])
             gateway.token = admin.create_token("viewer")
             yield SimpleNamespace(
                 cluster=cluster, admin=admin, gateway=gateway, receipt=taken["messages"][0]["receipt"]
@@ -140,7 +146,9 @@ def call(world, operation):
     path = path.replace("late/output", "broken/output")  # the stream of an unfinished job would stay open
     query = QUERIES.get(operation.path, "")
     if path.startswith("/v1/queues/orders") and not path.endswith("receive"):
-        query = "group=mailer"
+        query = "group=mailer&since=1500000000000" if path.endswith("replay") else "group=mailer"
+    if path.endswith("retry-now"):
+        query = "group=failing"
     bodies = BODIES | {
         "/v1/queues/settle": [{"receipt": world.receipt, "outcome": "ack"}],
         "/v1/sign-in/revoke": {"token": world.gateway.token},

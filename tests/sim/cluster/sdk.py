@@ -26,6 +26,7 @@ import millpond.worker
 from millpond import _system
 from millpond._background import Tasks
 from millpond._runtime import own_loop, process
+from millpond._transport import this_process
 from millpond._transport.connection import Connection
 from millpond._transport.producer import pipeline
 from millpond._transport.worker import message_source as taking
@@ -184,6 +185,7 @@ def installed(world: World) -> Iterator[None]:
         # The modules that these import are not theirs to export.
         *((module, "time", _Time(world)) for module in _using(time)),
         *((module, "uuid", _Ids()) for module in _using(uuid)),
+        (this_process, "host_and_pid", lambda: ("simulated", 1)),
         (writing, "datetime", _Time(world)),
         (writing, "new_name", lambda prefix: f"{prefix}-{random.getrandbits(24):06x}"),
         (pipeline, "new_producer_id", lambda: random.getrandbits(pipeline.PRODUCER_ID_BITS)),

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from millpond.wire.ranges import OffsetSet
+from millpond_broker.core.activity.outcomes import TaskOutcomes
 from millpond_broker.core.queues.leases import Lease
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
@@ -51,6 +52,8 @@ class QueueCounters:
     """
     dead: Counter[str] = field(default_factory=Counter)
     """Messages that have failed for good, by cause."""
+    attempts: TaskOutcomes = field(default_factory=TaskOutcomes)
+    """The latest attempts, which show whether the queue keeps failing."""
     was_visited: bool = False
     """Whether a worker or a caller has asked for messages since the metadata last recorded a use of the queue
     (rule Q12).

@@ -17,6 +17,7 @@ from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.demand import DemandShare
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.activity.history import Series
+from millpond_broker.core.activity.outcomes import TaskOutcomes
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.administration import Description, describe
 from millpond_broker.core.queues.demand import share_of
@@ -60,6 +61,8 @@ class QueueFigures:
     """How many partitions lease nothing new, because too many messages are open (rule Q13)."""
     reasons: Counter[str] = field(default_factory=Counter)
     demand: DemandShare = field(default_factory=DemandShare)
+    attempts: list[TaskOutcomes] = field(default_factory=list)
+    """The latest attempts in each partition."""
 
 
 class _Described(NamedTuple):
@@ -107,6 +110,8 @@ class QueueCensus:
                         may_ask = False
                     continue
                 figures = by_queue.setdefault((main.name, group), QueueFigures())
+                if counters := self._dispatchers.counters.get((group, *partition.key)):
+                    figures.attempts.append(counters.attempts)
                 if described is None:
                     figures.demand = figures.demand.plus(DemandShare(partitions=1))
                 else:

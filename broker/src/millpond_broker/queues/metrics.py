@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, get_args
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.failing import RECENT_MS, streak_of
+from millpond_broker.core.activity.outcomes import TaskOutcomes, merged
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.demand import count_limited
@@ -62,10 +64,12 @@ class QueueGauges:
     def gauges(self, image: MetadataImage, now_ms: int) -> Iterator[Gauge]:
         """Yield the metrics of all queues that have a partition here."""
         counters: dict[Name, Counter[str]] = {}
+        attempts: dict[Name, list[TaskOutcomes]] = {}
         for (group, topic_id, _), counted in self._dispatchers.counters.items():
             main = queue_topic(image, topic_id, group)
             if main is not None:
                 counts = counters.setdefault((main.name, group), Counter())
+                attempts.setdefault((main.name, group), []).append(counted.attempts)
                 counts["settled"] += counted.settled
                 counts["redelivered"] += counted.redelivered
                 counts["cut"] += counted.cut
@@ -84,6 +88,7 @@ class QueueGauges:
                 yield "queue_depth", labels, counts["depth"]
             yield "queue_oldest_seconds", labels, counts["oldest_ms"] / 1000
             yield "queue_unattended_days", labels, counts["unattended_days"]
+            yield from _streak_gauges(labels, attempts.get((topic, group), []), counts, now_ms)
             counts.update(counters.get((topic, group), {}))
             for name in ("settled", "delivered", "redelivered", "dead", "expired", "cut", "lost"):
                 yield f"queue_{name}_total", labels, counts[name]
@@ -157,6 +162,20 @@ class _OldestRead:
 
     def __call__(self) -> None:
         self.gauges.note_oldest(self.group, self.partition, self.offset, self.now_ms)
+
+
+def _streak_gauges(
+    labels: Mapping[str, str], attempts: list[TaskOutcomes], counts: Counter[str], now_ms: int
+) -> Iterator[Gauge]:
+    """Yield a queue's streak of failures, as far as this broker sees it."""
+    streak = streak_of(merged(attempts, now_ms).slices, now_ms, has_backlog=counts["ready"] > 0)
+    has_messages = counts["ready"] or counts["leased"] or counts["waiting"]
+    is_over = not has_messages and now_ms - streak.last_ms >= RECENT_MS
+    if is_over:
+        streak = streak_of((), now_ms)
+    yield "queue_streak_failed", labels, streak.failed
+    yield "queue_streak_done", labels, streak.done
+    yield "queue_streak_seconds", labels, (streak.last_ms - streak.first_ms) / 1000
 
 
 def _at_next_scrape() -> None:

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.backoff import Backoff
@@ -85,6 +86,8 @@ class StepWriter:
         self._on_deaths = on_deaths
         self._on_refused = on_refused
         self._flush_timer: Final = FlushTimer(clock, has_stored_jobs=is_queue_of_app(partition.name.topic))
+        self._counts_attempts = not is_queue_of_app(partition.name.topic.removesuffix(DEAD_LETTERS))
+        """The attempts of jobs are counted by task instead."""
         self._has_changes = asyncio.Event()
         self._load = 0
         """The number of the load that the steps build on."""
@@ -170,6 +173,9 @@ class StepWriter:
     def _apply_stored(self, table: LeaseTable, change: Change) -> None:
         """Apply the step that was just stored to the table, count it, and send its answers."""
         self._counters.count(change, table.changes.rejected_in_flight)
+        done, failed, reason = table.outcomes.take_counts()
+        if (done or failed) and self._counts_attempts:
+            self._counters.attempts.add(self._clock.now_ms(), done, failed, reason)
         deaths = table.stored(self._clock.monotonic(), self._clock.now_ms(), *self._granted)
         if deaths:
             self._counters.count_deaths(deaths)

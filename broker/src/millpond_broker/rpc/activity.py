@@ -20,6 +20,7 @@ from millpond.wire.names import is_reserved_name
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import Content
 from millpond_broker.core.activity.history import SHARES_SERIES, Series
+from millpond_broker.core.activity.outcomes import merged
 from millpond_broker.observe.metrics import OTHER_TOPICS
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.gate import sees, sees_cluster, sees_group, sees_topic
@@ -80,6 +81,11 @@ class ActivityService:
                     full=figures.full,
                     demand=_encode_demand(figures.demand) if request.with_demand else None,
                 )
+                if not request.with_demand:
+                    attempts = merged(figures.attempts, response.now_ms)
+                    added.slices.extend(pb.AttemptSlice(**each._asdict()) for each in attempts.slices)
+                    if attempts.error and sees(Content.FAILURE_TEXTS, topic, group):
+                        added.error = attempts.error
                 if figures.reasons and sees(Content.FAILURE_TEXTS, topic, group):
                     for reason, count in figures.reasons.most_common(REASONS_MAX):
                         added.reasons[reason[:REASON_CHARACTERS_MAX]] += count

@@ -21,6 +21,7 @@ from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
 from millpond_broker.core.groups.state import Position
+from millpond_broker.core.metadata.commands import MEMBER_HOSTS_LEVEL
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
 from millpond_broker.rpc.calls import Context, bidi, unary
@@ -62,7 +63,10 @@ class GroupService:
                     quota = meter()
                     if quota is not None:
                         quota.check_group(request.join.group)
-                    stream.join(request.request_id, _join_request(request.join, client_id, address))
+                    join = _join_request(request.join, client_id, address)
+                    if self._broker.metadata().feature_level >= MEMBER_HOSTS_LEVEL:
+                        join = join._replace(host=request.join.host, pid=request.join.pid)
+                    stream.join(request.request_id, join)
                 else:
                     _dispatch_request(stream, request)
 
@@ -112,6 +116,8 @@ class GroupService:
                     member_id=member_id,
                     client_id=member.client_id,
                     address=member.address,
+                    host=member.host,
+                    pid=member.pid,
                     topics=filter(sees_topic, member.topics),
                     pattern=member.pattern.partition(PATTERN_END)[0],
                     assignor=member.assignor,

@@ -7,7 +7,7 @@ and serves the findings as `/v1/attention`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final, Literal, NamedTuple, get_args
 
@@ -18,6 +18,7 @@ from millpond.admin.activity import (
     FailingTask,
     Figures,
     GroupFigures,
+    QueueFailures,
     QueueFigures,
     TopicFigures,
     duration_in_words,
@@ -27,11 +28,7 @@ from millpond.tasks import app_in, app_of_queue
 from millpond_gateway.http.refused_jobs import RefusedJobs
 
 LATE_SECONDS: Final = 60.0
-"""A group that is behind, or a scheduled message that is overdue, becomes a finding after this long. A
-backlog without workers becomes critical after this long.
-"""
-SLOW_SECONDS: Final = 300.0
-"""A queue that has workers is reported as slow once its oldest message has waited this long."""
+"""An overdue scheduled message is reported, and a backlog without workers is critical, after this long."""
 ALIKE_MAX: Final = 3
 """How many findings of one kind are listed one by one. More are folded into one."""
 _MILD_HEALTH_PROBLEMS: Final = (
@@ -46,6 +43,8 @@ _MILD_HEALTH_PROBLEMS: Final = (
     "limit_near",
 )
 """The health problems of brokers that are only warnings. All others are critical."""
+_DROPPING_CODES: Final = ("QUEUE_FULL", "QUOTA_EXCEEDED", "FORBIDDEN", "INVALID_RECORD", "RECORD_TOO_LARGE")
+"""The errors after which the MQTT gateway drops a copy, instead of having the device resend it."""
 
 Severity = Literal["critical", "warning"]
 Kind = Literal[
@@ -55,6 +54,8 @@ Kind = Literal[
     "partitions_offline",
     "under_min_insync",
     "task_failing",
+    "queue_failing",
+    "copies_dropped",
     "queue_at_depth",
     "writes_refused",
     "dead_letters",
@@ -130,6 +131,32 @@ def finding_of_refused(refused: RefusedJobs) -> Finding:
     app, topic, task, count, why = refused
     text = f"The workers of app {app} do not take jobs of the task {task}."
     return Finding("jobs_refused", "warning", text, why, count, topic=topic, group=topic, app=app)
+
+
+def findings_of_bound_queues(depths: Mapping[str, int | None], figures: Figures) -> Iterator[Finding]:
+    """Yield a finding for each queue that drops its copies of MQTT messages.
+
+    `depths`: the depth of each queue that binds MQTT topics, by the queue's topic.
+    """
+    for topic in figures.topics:
+        if topic.name not in depths:
+            continue
+        queues = [queue for queue in figures.queues if queue.topic == topic.name]
+        full = next((queue.group for queue in queues if queue.is_at_depth), None)
+        stored = sum(each.messages for each in figures.topics if each.owner == topic.name)
+        depth = depths[topic.name]
+        codes = [code for code in _DROPPING_CODES if code in topic.refused]
+        if full is not None:
+            cause = f"Group {full} is at its depth, so no group gets them. Start workers, or raise the depth."
+        elif not queues and depth is not None and stored >= depth:  # the MQTT gateway enforces this depth
+            cause = "It is at its depth, and has never had a worker. Start one, or raise the depth."
+        elif codes:
+            cause = explain_refusal(codes[0])
+        else:
+            continue
+        text = f"Queue {topic.name} drops its copies of MQTT messages that devices see acknowledged."
+        count = max(1, sum(topic.refused[code] for code in codes))
+        yield Finding("copies_dropped", "critical", text, cause, count, topic=topic.name, group=full)
 
 
 class Rank(NamedTuple):
@@ -305,17 +332,19 @@ def _of_refusals(topic: TopicFigures, *, is_known_full: bool) -> Iterator[Findin
             yield Finding("writes_refused", severity, text, explain_refusal(code), count, topic=topic.name)
 
 
+def _failures_in_words(failing: FailingTask | QueueFailures) -> str:
+    text = f"{_counted(failing.failed, 'attempt')} failed in {duration_in_words(failing.seconds)}."
+    return f"{text} The latest: {failing.error}" if failing.error else text
+
+
 def _of_failing_task(failing: FailingTask) -> Finding:
     app = app_in(failing.topic)
     text = f"Task {failing.task} of {f'app {app}' if app else failing.topic} keeps failing."
-    cause = f"{_counted(failing.failed, 'attempt')} failed in {duration_in_words(failing.seconds)}."
-    if failing.error:
-        cause += f" The latest: {failing.error}"
     return Finding(
         "task_failing",
         "critical",
         text,
-        cause,
+        _failures_in_words(failing),
         failing.failed,
         topic=failing.topic,
         app=app,
@@ -332,6 +361,9 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
     age = f"The oldest {noun} has waited for {duration_in_words(queue.oldest_seconds)}." if backlog else ""
     reason = queue.reason.partition("\n")[0]
     cause = reason and f"The most frequent failure so far: {reason}"
+    if failing := queue.failing:
+        text = f"{name} keeps failing."
+        yield finding("queue_failing", "critical", text, _failures_in_words(failing), failing.failed)
     if count := queue.dead:
         text = f"{name} has {_counted(count, 'dead letter')}."
         if app is not None:
@@ -352,7 +384,7 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
             severity: Severity = "critical" if backlog and queue.oldest_seconds >= LATE_SECONDS else "warning"
             text = f"{name} has no worker" + (f" for {_counted(backlog, noun)}." if backlog else ".")
             yield finding("no_workers", severity, text, age, backlog)
-    elif queue.ready > queue.waiting and queue.oldest_seconds >= SLOW_SECONDS:
+    elif queue.is_behind:
         yield finding("queue_slow", "warning", f"{name} is {_counted(backlog, noun)} behind.", age, backlog)
 
 
@@ -362,7 +394,8 @@ def _of_group(group: GroupFigures) -> Iterator[Finding]:
     if count := group.stuck:
         text = f"Group {group.group} has {_counted(count, 'stuck member')}."
         yield finding("group_stuck", "critical", text, "It commits nothing, although its lag grows.", count)
-    elif records and (seconds := group.lag_seconds or 0) >= LATE_SECONDS:
+    elif group.is_behind:
+        seconds = group.lag_seconds or 0
         text = (
             f"Group {group.group} is {_counted(records, 'record')} and {duration_in_words(seconds)} behind."
         )

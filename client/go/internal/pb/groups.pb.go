@@ -462,7 +462,10 @@ type JoinGroup struct {
 	// "balanced", "range" or "round-robin". Empty: balanced.
 	Assignor string `protobuf:"bytes,8,opt,name=assignor,proto3" json:"assignor,omitempty"`
 	// Absent: 10,000.
-	SessionMs     *uint32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3,oneof" json:"session_ms,omitempty"`
+	SessionMs *uint32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3,oneof" json:"session_ms,omitempty"`
+	// The member's host name and process id, for operators. Ignored below feature level 24.
+	Host          string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
+	Pid           uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -556,6 +559,20 @@ func (x *JoinGroup) GetAssignor() string {
 func (x *JoinGroup) GetSessionMs() uint32 {
 	if x != nil && x.SessionMs != nil {
 		return *x.SessionMs
+	}
+	return 0
+}
+
+func (x *JoinGroup) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *JoinGroup) GetPid() uint32 {
+	if x != nil {
+		return x.Pid
 	}
 	return 0
 }
@@ -1596,7 +1613,10 @@ type GroupMember struct {
 	SessionMs uint32                 `protobuf:"varint,7,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
 	Assigned  []*TopicPartitions     `protobuf:"bytes,8,rep,name=assigned,proto3" json:"assigned,omitempty"`
 	// The member has committed nothing for a minute, although its heartbeats arrive and its lag is growing.
-	IsStuck       bool `protobuf:"varint,9,opt,name=is_stuck,json=isStuck,proto3" json:"is_stuck,omitempty"`
+	IsStuck bool `protobuf:"varint,9,opt,name=is_stuck,json=isStuck,proto3" json:"is_stuck,omitempty"`
+	// As the member reported them. Empty and 0: unknown.
+	Host          string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
+	Pid           uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1692,6 +1712,20 @@ func (x *GroupMember) GetIsStuck() bool {
 		return x.IsStuck
 	}
 	return false
+}
+
+func (x *GroupMember) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *GroupMember) GetPid() uint32 {
+	if x != nil {
+		return x.Pid
+	}
+	return 0
 }
 
 type ResetOffsetsRequest struct {
@@ -1919,7 +1953,7 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x06commit\x18\x05 \x01(\v2 .millpond.v1.CommitOffsetsResultH\x00R\x06commit\x125\n" +
 	"\aoffsets\x18\x06 \x01(\v2\x19.millpond.v1.GroupOffsetsH\x00R\aoffsetsB\n" +
 	"\n" +
-	"\bresponse\"\xbb\x02\n" +
+	"\bresponse\"\xe1\x02\n" +
 	"\tJoinGroup\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12\x16\n" +
@@ -1930,7 +1964,10 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x12previous_member_id\x18\a \x01(\tR\x10previousMemberId\x12\x1a\n" +
 	"\bassignor\x18\b \x01(\tR\bassignor\x12\"\n" +
 	"\n" +
-	"session_ms\x18\t \x01(\rH\x00R\tsessionMs\x88\x01\x01B\r\n" +
+	"session_ms\x18\t \x01(\rH\x00R\tsessionMs\x88\x01\x01\x12\x12\n" +
+	"\x04host\x18\n" +
+	" \x01(\tR\x04host\x12\x10\n" +
+	"\x03pid\x18\v \x01(\rR\x03pidB\r\n" +
 	"\v_session_ms\"\x99\x01\n" +
 	"\x0fGroupAssignment\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x03R\x05epoch\x128\n" +
@@ -2009,7 +2046,7 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\aoffsets\x18\x04 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x12<\n" +
 	"\n" +
 	"beginnings\x18\x05 \x01(\v2\x1c.millpond.v1.GroupBeginningsR\n" +
-	"beginnings\"\xa3\x02\n" +
+	"beginnings\"\xc9\x02\n" +
 	"\vGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12\x18\n" +
@@ -2020,7 +2057,10 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\n" +
 	"session_ms\x18\a \x01(\rR\tsessionMs\x128\n" +
 	"\bassigned\x18\b \x03(\v2\x1c.millpond.v1.TopicPartitionsR\bassigned\x12\x19\n" +
-	"\bis_stuck\x18\t \x01(\bR\aisStuck\"\xbc\x01\n" +
+	"\bis_stuck\x18\t \x01(\bR\aisStuck\x12\x12\n" +
+	"\x04host\x18\n" +
+	" \x01(\tR\x04host\x12\x10\n" +
+	"\x03pid\x18\v \x01(\rR\x03pid\"\xbc\x01\n" +
 	"\x13ResetOffsetsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x12\x1d\n" +

@@ -342,7 +342,7 @@ type Worker struct {
 	Fair string `protobuf:"bytes,9,opt,name=fair,proto3" json:"fair,omitempty"`
 	// The weight of this stream's priority, by which priorities share a rate. 0: the default.
 	Weight float64 `protobuf:"fixed64,10,opt,name=weight,proto3" json:"weight,omitempty"`
-	// The same for the workers of one process, if they are one worker to its users: its host and process id.
+	// The host name and id of the worker's process, as HOST-PID.
 	Process       string `protobuf:"bytes,11,opt,name=process,proto3" json:"process,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -25,6 +25,8 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.failing import Slice, keeps_failing, streak_of
 from millpond.wire.names import is_reserved_name
 
+_QUEUE_BEHIND_SECONDS: Final = 300.0
+_GROUP_BEHIND_SECONDS: Final = 60.0
 _SUMMED: Final = ("records_in", "bytes_in", "bytes_out", "settled", "failed", "backlog", "dead", "lag")
 """The series of a `History` that are the sums of the brokers' shares."""
 _MEANS: Final = {"write_ms": "writes", "wait_ms": "waits"}
@@ -63,9 +65,21 @@ class TopicFigures:
 
 
 @dataclass(frozen=True, kw_only=True)
+class QueueFailures:
+    """The attempts of a queue that keeps failing: at least `failed` of them, over `seconds`. `error` is the
+    latest reason, or empty if there is none or the caller may not see it.
+    """
+
+    failed: int
+    seconds: float
+    error: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class QueueFigures:
     """A queue, with the counts of `QueueDescription`. `reason` is the most frequent reason of failures so
-    far. `processes` names the worker processes of tasks, each of which may serve several queues.
+    far. `processes` names the worker processes, each of which may serve several queues. `failing` is set
+    while most attempts fail; for the queues of tasks, see `Figures.failing` instead.
     """
 
     topic: str
@@ -82,6 +96,12 @@ class QueueFigures:
     depth: int | None = None
     processes: tuple[str, ...] = ()
     unjudged: int = 0
+    failing: QueueFailures | None = None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the backlog is over five minutes old, and mostly waits for workers instead of retries."""
+        return self.ready > self.waiting and self.oldest_seconds >= _QUEUE_BEHIND_SECONDS
 
     @property
     def is_at_depth(self) -> bool:
@@ -104,6 +124,11 @@ class GroupFigures:
     lag_records: int | None
     lag_seconds: float | None
     complete: bool = True
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the oldest record that the group has not committed is over a minute old."""
+        return bool(self.lag_records) and (self.lag_seconds or 0) >= _GROUP_BEHIND_SECONDS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -224,8 +249,11 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
         names = sorted(name for name in known if not is_reserved_name(name)) if topics else ()
         # Nobody reports the share of a partition without a leader.
         is_led = all(each.leader is not None for topic in known.values() for each in topic.partitions)
+        now_ms = max((answer.now_ms for answer in answers.values()), default=0)
         queue_figures = tuple(
-            _queue_figures(each, of_queues[each.topic, each.group], is_complete=is_complete and is_led)
+            _queue_figures(
+                each, of_queues[each.topic, each.group], now_ms, is_complete=is_complete and is_led
+            )
             for each in listed
         )
         group_figures = tuple(_group_figures(each, of_groups.get(each.group)) for each in consumers)
@@ -237,7 +265,7 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
             groups=group_figures,
             brokers=_broker_figures(list(connection.view.brokers), known, answers),
             complete=is_complete and is_led and all(each.complete for each in group_figures),
-            failing=_failing_tasks(list(answers.values()), queue_figures),
+            failing=_failing_tasks(list(answers.values()), queue_figures, now_ms),
         )
 
     async def history(
@@ -309,9 +337,10 @@ def _task_failures(answers: Sequence[Any], steps: range) -> list[TaskFailures]:
     ]
 
 
-def _failing_tasks(answers: Sequence[Any], queues: Sequence[QueueFigures]) -> tuple[FailingTask, ...]:
+def _failing_tasks(
+    answers: Sequence[Any], queues: Sequence[QueueFigures], now_ms: int
+) -> tuple[FailingTask, ...]:
     """Add up the brokers' shares of each task's attempts, and return the tasks that keep failing."""
-    now_ms = max((answer.now_ms for answer in answers), default=0)
     shares_by_task = defaultdict(list)
     for answer in answers:
         for share in answer.of_tasks:
@@ -319,17 +348,36 @@ def _failing_tasks(answers: Sequence[Any], queues: Sequence[QueueFigures]) -> tu
     with_jobs = [queue.topic for queue in queues if queue.ready or queue.leased or queue.waiting]
     failing = []
     for (topic, task), shares in shares_by_task.items():
-        slices = (Slice(each.number, each.done, each.failed) for share in shares for each in share.slices)
-        streak = streak_of(slices, now_ms)
+        streak = streak_of(_slices_of(shares), now_ms)
         queue_prefix = f"{topic.removesuffix('state')}queue-"
         has_jobs = streak.failed > 0 and any(name.startswith(queue_prefix) for name in with_jobs)
         if keeps_failing(streak, now_ms, has_jobs=has_jobs):
-            latest = max(shares, key=lambda it: max((at.number for at in it.slices if at.failed), default=0))
             seconds = (streak.last_ms - streak.first_ms) / 1000
             failing.append(
-                FailingTask(topic=topic, task=task, failed=streak.failed, seconds=seconds, error=latest.error)
+                FailingTask(
+                    topic=topic, task=task, failed=streak.failed, seconds=seconds, error=_latest_error(shares)
+                )
             )
     return tuple(sorted(failing, key=lambda each: (-each.failed, each.topic, each.task)))
+
+
+def _queue_failures(shares: Sequence[Any], now_ms: int) -> QueueFailures | None:
+    """Add up the brokers' shares of a queue's attempts. Return None unless the queue keeps failing."""
+    streak = streak_of(_slices_of(shares), now_ms, has_backlog=any(each.ready for each in shares))
+    has_messages = any(each.ready or each.leased or each.waiting for each in shares)
+    if not keeps_failing(streak, now_ms, has_jobs=has_messages):
+        return None
+    seconds = (streak.last_ms - streak.first_ms) / 1000
+    return QueueFailures(failed=streak.failed, seconds=seconds, error=_latest_error(shares))
+
+
+def _slices_of(shares: Sequence[Any]) -> list[Slice]:
+    return [Slice(each.number, each.done, each.failed) for share in shares for each in share.slices]
+
+
+def _latest_error(shares: Sequence[Any]) -> str:
+    latest = max(shares, key=lambda it: max((at.number for at in it.slices if at.failed), default=0))
+    return str(latest.error)
 
 
 def _value(name: str, sums: Mapping[str, float] | None) -> float | None:
@@ -368,7 +416,9 @@ def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> Topic
     )
 
 
-def _queue_figures(queue: QueueListing, shares: Sequence[Any], *, is_complete: bool) -> QueueFigures:
+def _queue_figures(
+    queue: QueueListing, shares: Sequence[Any], now_ms: int, *, is_complete: bool
+) -> QueueFigures:
     reasons: Counter[str] = Counter()
     for each in shares:
         reasons.update(each.reasons)
@@ -393,6 +443,7 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any], *, is_complete: b
         reason=next((text for text, _ in reasons.most_common() if text != "other"), ""),
         depth=queue.settings.depth,
         processes=tuple(sorted({name for each in shares for name in each.processes})),
+        failing=_queue_failures(shares, now_ms),
     )
 
 

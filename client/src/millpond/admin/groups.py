@@ -40,7 +40,8 @@ class GroupListing(AsDict):
 
 @dataclass(frozen=True, kw_only=True)
 class GroupMember(AsDict):
-    """One consumer, and the partitions that it reads. `address` is where it connects from.
+    """One consumer, and the partitions that it reads. `address` is where it connects from. `host` and `pid`
+    identify its process, or the gateway through which it reads; None if they are unknown.
 
     A member is `stuck` if it has committed nothing for a minute, although it is alive and its lag grows.
     """
@@ -50,6 +51,8 @@ class GroupMember(AsDict):
     address: str
     partitions: tuple[TopicPartition, ...]
     stuck: bool = False
+    host: str | None = None
+    pid: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,6 +154,8 @@ class GroupAdmin:
                     address=member.address,
                     partitions=tuple(sorted(known[each] for each in held[member.member_id] if each in known)),
                     stuck=member.is_stuck,
+                    host=member.host or None,
+                    pid=member.pid or None,
                 )
                 for member in found.members
             ),

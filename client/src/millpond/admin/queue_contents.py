@@ -58,7 +58,7 @@ Stored = Record[bytes | None, bytes | None]
 class QueueWorker:
     """A connected worker. `leased` is the number of messages that it holds. `order`, `retries`, `rate` and
     `fair` are the worker's own settings; None means that it follows those of the queue. `process` is the
-    host and process id of a worker of tasks, which is the same in all of its queues.
+    worker's host and process id, as `HOST-PID`, or empty if it has not reported them.
     """
 
     id: str

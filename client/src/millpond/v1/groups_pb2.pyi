@@ -64,7 +64,7 @@ class MemberResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., assignment: _Optional[_Union[GroupAssignment, _Mapping]] = ..., change: _Optional[_Union[AssignmentChange, _Mapping]] = ..., commit: _Optional[_Union[CommitOffsetsResult, _Mapping]] = ..., offsets: _Optional[_Union[GroupOffsets, _Mapping]] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
-    __slots__ = ("group", "member_id", "topics", "pattern", "metadata_version", "is_returning", "previous_member_id", "assignor", "session_ms")
+    __slots__ = ("group", "member_id", "topics", "pattern", "metadata_version", "is_returning", "previous_member_id", "assignor", "session_ms", "host", "pid")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -74,6 +74,8 @@ class JoinGroup(_message.Message):
     PREVIOUS_MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     ASSIGNOR_FIELD_NUMBER: _ClassVar[int]
     SESSION_MS_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
     group: str
     member_id: str
     topics: _containers.RepeatedScalarFieldContainer[str]
@@ -83,7 +85,9 @@ class JoinGroup(_message.Message):
     previous_member_id: str
     assignor: str
     session_ms: int
-    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., metadata_version: _Optional[int] = ..., is_returning: bool = ..., previous_member_id: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ...) -> None: ...
+    host: str
+    pid: int
+    def __init__(self, group: _Optional[str] = ..., member_id: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., metadata_version: _Optional[int] = ..., is_returning: bool = ..., previous_member_id: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ...) -> None: ...
 
 class GroupAssignment(_message.Message):
     __slots__ = ("epoch", "assigned", "revoked")
@@ -246,7 +250,7 @@ class DescribeGroupResponse(_message.Message):
     def __init__(self, group: _Optional[_Union[GroupListing, _Mapping]] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
-    __slots__ = ("member_id", "client_id", "address", "topics", "pattern", "assignor", "session_ms", "assigned", "is_stuck")
+    __slots__ = ("member_id", "client_id", "address", "topics", "pattern", "assignor", "session_ms", "assigned", "is_stuck", "host", "pid")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -256,6 +260,8 @@ class GroupMember(_message.Message):
     SESSION_MS_FIELD_NUMBER: _ClassVar[int]
     ASSIGNED_FIELD_NUMBER: _ClassVar[int]
     IS_STUCK_FIELD_NUMBER: _ClassVar[int]
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
     member_id: str
     client_id: str
     address: str
@@ -265,7 +271,9 @@ class GroupMember(_message.Message):
     session_ms: int
     assigned: _containers.RepeatedCompositeFieldContainer[TopicPartitions]
     is_stuck: bool
-    def __init__(self, member_id: _Optional[str] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., assigned: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., is_stuck: bool = ...) -> None: ...
+    host: str
+    pid: int
+    def __init__(self, member_id: _Optional[str] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., assigned: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., is_stuck: bool = ..., host: _Optional[str] = ..., pid: _Optional[int] = ...) -> None: ...
 
 class ResetOffsetsRequest(_message.Message):
     __slots__ = ("group", "offsets", "may_create", "beginnings")

@@ -1,4 +1,4 @@
-"""The rule by which a task counts as one that keeps failing, from the outcomes of its latest attempts.
+"""The rule by which a task or a work queue keeps failing, from the outcomes of its latest attempts.
 
 Time is divided into *slices* of SLICE_MS, and only slices with attempts count. So a task with three jobs that
 are retried once an hour is judged like one with thousands of jobs a second.
@@ -55,9 +55,12 @@ class Streak(NamedTuple):
         return has_lasted and self.failed >= FAILURES_MIN and self.failed > self.done
 
 
-def streak_of(shares: Iterable[Slice], now_ms: int) -> Streak:
+def streak_of(shares: Iterable[Slice], now_ms: int, *, has_backlog: bool = False) -> Streak:
     """Return the streak that a task is in, from the slices of any brokers. If its latest slice went well, the
     streak is empty, and begins now.
+
+    `has_backlog`: new work is waiting, so the failures are not the leftovers of a batch. Earlier successes
+    then do not count; they would hide an outage in which each attempt takes long to time out.
     """
     sums: dict[int, Slice] = {}
     for number, done, failed in shares:
@@ -70,9 +73,10 @@ def streak_of(shares: Iterable[Slice], now_ms: int) -> Streak:
             break
         bad.append(each)
     first, last = (bad[-1].number, bad[0].number) if bad else (now_ms // SLICE_MS,) * 2
+    baseline_slices = 0 if has_backlog else BASELINE_SLICES
     return Streak(
         failed=sum(each.failed for each in bad),
-        done=sum(each.done for each in newest_first if each.number >= first - BASELINE_SLICES),
+        done=sum(each.done for each in newest_first if each.number >= first - baseline_slices),
         first_ms=first * SLICE_MS,
         last_ms=last * SLICE_MS,
     )

@@ -7,6 +7,7 @@ that judges the counts.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -22,14 +23,35 @@ TEXT_CHARACTERS_MAX: Final = 200
 
 @dataclass(slots=True)
 class TaskOutcomes:
-    """The attempts of one task."""
+    """The attempts of one task, or of a work queue in one partition."""
 
     slices: deque[Slice] = field(default_factory=lambda: deque(maxlen=SLICES))
-    """The latest slices with attempts, oldest first. Never empty."""
+    """The latest slices with attempts, oldest first."""
     failed: int = 0
     """All failed attempts so far."""
     error: str = ""
     """The first line of the latest error."""
+
+    def add(self, now_ms: int, done: int, failed: int, error: str) -> None:
+        """Count attempts that have just ended. `error` is that of the last one that failed."""
+        if failed:
+            self.failed += failed
+            self.error = error[:TEXT_CHARACTERS_MAX].partition("\n")[0]
+        number = now_ms // SLICE_MS
+        slices = self.slices
+        while slices and slices[-1].number > number:  # the clock was set back
+            slices.pop()
+        before = slices.pop() if slices and slices[-1].number == number else Slice(number, 0, 0)
+        slices.append(Slice(number, before.done + done, before.failed + failed))
+
+
+def merged(parts: Iterable[TaskOutcomes], now_ms: int) -> TaskOutcomes:
+    """Add up the recent attempts of a queue's partitions."""
+    total = TaskOutcomes()
+    for (number, done, failed), error in sorted((each, part.error) for part in parts for each in part.slices):
+        if number * SLICE_MS > now_ms - IDLE_MS_MAX:
+            total.add(number * SLICE_MS, done, failed, error)
+    return total
 
 
 class Outcomes:
@@ -47,20 +69,7 @@ class Outcomes:
         self._tasks[key] = outcomes
         if len(self._tasks) > self._tasks_max:
             del self._tasks[next(iter(self._tasks))]
-        number = now_ms // SLICE_MS
-        slices = outcomes.slices
-        done = failed = 0
-        while slices and slices[-1].number > number:  # the clock was set back
-            slices.pop()
-        if slices and slices[-1].number == number:
-            _, done, failed = slices.pop()
-        if error is None:
-            done += 1
-        else:
-            failed += 1
-            outcomes.failed += 1
-            outcomes.error = error[:TEXT_CHARACTERS_MAX].partition("\n")[0]
-        slices.append(Slice(number, done, failed))
+        outcomes.add(now_ms, done=int(error is None), failed=int(error is not None), error=error or "")
 
     def recent(self, now_ms: int) -> dict[tuple[bytes, str], TaskOutcomes]:
         """Forget the tasks that are idle, and return the others."""

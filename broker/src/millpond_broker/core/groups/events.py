@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.commands import (
     GROUP_BEGINNINGS_LEVEL,
     GROUP_NAMES_LEVEL,
     LONG_NOTES_LEVEL,
+    MEMBER_HOSTS_LEVEL,
     PATTERNS_LEVEL,
     TRANSACTIONS_LEVEL,
 )
@@ -54,6 +55,8 @@ class Joined(NamedTuple):
     session_ms: int
     client_id: str
     address: str
+    host: str = ""
+    pid: int = 0
 
 
 class Left(NamedTuple):
@@ -184,6 +187,8 @@ def _level_of_fields(event: Event) -> int:
     """Return the feature level that an event needs because of its values, or 0."""
     if isinstance(event, Committed | Staged) and max(map(len, event.notes)) > SHORT_NOTE_CHARACTERS_MAX:
         return LONG_NOTES_LEVEL
+    if isinstance(event, Joined) and (event.host or event.pid):
+        return MEMBER_HOSTS_LEVEL
     if isinstance(event, GroupCreated) and not is_plain_name(event.group):
         return GROUP_NAMES_LEVEL
     return 0

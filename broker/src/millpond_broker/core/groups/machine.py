@@ -339,6 +339,8 @@ def _joined_event(request: r.Join, epoch: int) -> e.Joined:
         request.session_ms,
         request.client_id,
         request.address,
+        request.host,
+        request.pid,
     )
 
 
@@ -435,9 +437,12 @@ def _check_join(request: r.Join) -> None:
         raise InvalidRequest(
             reason=f"{len(request.topics)} topics in one subscription; {TOPICS_MAX} are allowed"
         )
-    if max(map(len, (request.pattern, request.client_id, request.address))) > TEXT_CHARACTERS_MAX:
+    if (
+        max(map(len, (request.pattern, request.client_id, request.address, request.host)))
+        > TEXT_CHARACTERS_MAX
+    ):
         raise InvalidRequest(
-            reason=f"a pattern, client id or address may have up to {TEXT_CHARACTERS_MAX} characters"
+            reason=f"a pattern, client id, host or address may have up to {TEXT_CHARACTERS_MAX} characters"
         )
     if request.assignor not in ASSIGNORS:
         raise InvalidRequest(reason=f"there is no assignor {request.assignor!r}, only {', '.join(ASSIGNORS)}")

@@ -45,6 +45,8 @@ class Join(NamedTuple):
     session_ms: int = 10_000
     client_id: str = ""
     address: str = ""
+    host: str = ""
+    pid: int = 0
 
 
 class Assignment(NamedTuple):

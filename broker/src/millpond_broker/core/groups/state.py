@@ -47,6 +47,8 @@ class Member(NamedTuple):
     session_ms: int
     client_id: str
     address: str
+    host: str = ""
+    pid: int = 0
 
 
 class Matches(NamedTuple):
@@ -208,6 +210,8 @@ class GroupsState:
             session_ms=event.session_ms,
             client_id=event.client_id,
             address=event.address,
+            host=event.host,
+            pid=event.pid,
         )
         if event.pattern:
             matches = group.patterns.get(event.pattern)
@@ -397,6 +401,8 @@ def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Ev
                 member.session_ms,
                 member.client_id,
                 member.address,
+                member.host,
+                member.pid,
             )
         yield from _assignment_events(name, group.held)
         if group.is_balanced:

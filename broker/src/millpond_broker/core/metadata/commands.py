@@ -196,6 +196,8 @@ DEBEZIUM_LEVEL: Final = 20
 """The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
 ROWS_LEVEL: Final = 24
 """The feature level from which one replication message carries many partitions (rule 38)."""
+MEMBER_HOSTS_LEVEL: Final = 24
+"""The feature level from which a consumer group stores the host and process id of each member."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

@@ -38,6 +38,15 @@ class Outcomes:
         self._waking = places.waking
         self._jitter = jitter
         self._has_letters = has_letters
+        self._done = 0
+        self._failed = 0
+        self._last_reason = ""
+
+    def take_counts(self) -> tuple[int, int, str]:
+        """Return how many attempts have succeeded and failed since the last call, and the latest reason."""
+        counts = self._done, self._failed, self._last_reason
+        self._done = self._failed = 0
+        return counts
 
     def conclude(
         self, settlement: Settlement, parts: Sequence[Range], tried: AttemptHistory, now_ms: int
@@ -106,6 +115,8 @@ class Outcomes:
                 self._changes.settle(records)
                 if settlement.verdict is Verdict.EXPIRE:
                     self._changes.pending.expired += records.end - records.start
+                else:
+                    self._done += records.end - records.start
                 return False
             case Verdict.RELEASE:
                 if settlement.limit is not None:  # the records are parked until they get a slot
@@ -156,6 +167,8 @@ class Outcomes:
         rejected the records. `is_death`: the worker was lost.
         """
         retries_s = self._retries_s(tried)
+        self._failed += records.end - records.start
+        self._last_reason = reason
         failures = tried.failures + 1
         deaths = tried.deaths + is_death
         cause = _cause_of(is_death=is_death, is_rejected=is_last)

@@ -6,7 +6,16 @@ import msgspec
 
 from millpond import mirror
 from millpond.admin.activity import History
-from millpond_gateway.http.attention import Finding, Rank, finding_of_refused, findings, folded, rank_of
+from millpond_gateway.http.attention import (
+    Finding,
+    Rank,
+    finding_of_refused,
+    findings,
+    findings_of_bound_queues,
+    folded,
+    rank_of,
+)
+from millpond_gateway.http.bound_queues import bound_queue_depths
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
@@ -84,8 +93,10 @@ async def attention(gateway: Gateway, call: HttpCall) -> Findings:
     admin = await gateway.admin()
     status = await admin.status(topics=False)
     figures = await admin.measure()
-    refused = await find_refused_jobs(await gateway.cluster.client(), figures)
+    client = await gateway.cluster.client()
+    refused = await find_refused_jobs(client, figures)
     found = [*findings(status, figures), *map(finding_of_refused, refused)]
+    found += findings_of_bound_queues(await bound_queue_depths(client, figures), figures)
     if call.query.fold and not call.query.search:
         found = folded(found, figures)
     items, after, total = listing_of(found, call.query, rank_of, Rank)

@@ -125,6 +125,21 @@ class ChosenById(Chosen, kw_only=True, forbid_unknown_fields=True):
     dry_run: bool = False
 
 
+class Retried(OfGroup, kw_only=True, forbid_unknown_fields=True):
+    """Which failed messages: all, those with this text in their `reason`, or one by its id."""
+
+    reason: str | None = None
+    id: str | None = None
+    dry_run: bool = False
+
+
+class Replayed(OfGroup, kw_only=True, forbid_unknown_fields=True):
+    """The finished messages that were sent `since` a time. With `dry_run` they are only counted."""
+
+    since: Time
+    dry_run: bool = False
+
+
 class QueuedMessage(msgspec.Struct, kw_only=True):
     """A message in a queue. `due` is the time of its next attempt."""
 
@@ -328,6 +343,23 @@ async def redrive(gateway: Gateway, call: HttpCall) -> Changed:
     return Changed(count=count)
 
 
+async def retry_now(gateway: Gateway, call: HttpCall) -> Changed:
+    """End the retry delay of failed messages. The workers of an ordered queue have to be stopped first."""
+    admin, topic, group = await resolve_queue(gateway, call)
+    wanted: Retried = call.query
+    count = await admin.retry_now(topic, group, reason=wanted.reason, id=wanted.id, dry_run=wanted.dry_run)
+    return Changed(count=count)
+
+
+async def replay(gateway: Gateway, call: HttpCall) -> Changed:
+    """Deliver finished messages again, including purged and dead ones. Queues of tasks are rejected."""
+    admin, topic, group = await resolve_queue(gateway, call)
+    wanted: Replayed = call.query
+    since = milliseconds_of(wanted.since, "since")
+    assert since is not None, "the parameter is required"
+    return Changed(count=await admin.replay(topic, group, since=since, dry_run=wanted.dry_run))
+
+
 async def purge(gateway: Gateway, call: HttpCall) -> Changed:
     """Discard messages of a queue: all but the dead letters, or those that are chosen."""
     admin, topic, group = await resolve_queue(gateway, call)
@@ -357,6 +389,8 @@ OPERATIONS = (
         method="GET", path=f"{_QUEUE}/priority/stats", run=count_by_priority, query=OfGroup, answer=Priorities
     ),
     Operation(method="POST", path=f"{_QUEUE}/redrive", run=redrive, query=ChosenById, answer=Changed),
+    Operation(method="POST", path=f"{_QUEUE}/retry-now", run=retry_now, query=Retried, answer=Changed),
+    Operation(method="POST", path=f"{_QUEUE}/replay", run=replay, query=Replayed, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/purge", run=purge, query=ChosenById, answer=Changed),
     Operation(method="PATCH", path=_QUEUE, run=alter_queue, query=OfGroup, body=Settings, answer=Queue),
     Operation(method="POST", path=f"{_QUEUE}/pause", run=pause_queue, query=OfGroup, status=204),

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from millpond.admin.activity import GroupFigures, QueueFigures, TopicFigures
+from millpond.admin.activity import GroupFigures, QueueFailures, QueueFigures, TopicFigures
 from millpond.errors import UnknownSchema
 from millpond.gateways import BUILT_IN_TOPICS
 from millpond.tasks import app_in, app_of_queue
@@ -59,6 +59,7 @@ class QueueSummary(msgspec.Struct, kw_only=True):
     depth: int | None
     processes: list[str]
     unjudged: int
+    failing: QueueFailures | None
 
 
 class QueueSummaries(msgspec.Struct, kw_only=True):

@@ -20,6 +20,7 @@ from millpond._core.consumer import member as core
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.refusals import stays_read_only
 from millpond._core.retry import Backoff, Deadline
+from millpond._transport import this_process
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -297,6 +298,7 @@ class Membership:
         return message
 
     def _encode_join(self, join: core.Join) -> groups_pb2.JoinGroup:
+        host, pid = this_process.host_and_pid()
         return groups_pb2.JoinGroup(
             group=self._member.group,
             member_id=join.member_id,
@@ -307,6 +309,8 @@ class Membership:
             previous_member_id=join.previous_member_id,
             assignor=self._assignor,
             session_ms=self._session_ms,
+            host=host,
+            pid=pid,
         )
 
 

@@ -92,7 +92,6 @@ class MessageSource:
         self._streams = WorkerStreams(
             connection, self._prefetcher, topics, options, self._progress, cancelled=self._stop_cancelled
         )
-        self.name_process = self._streams.name_process
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
         """The handlers of each call of `run` that is under way."""

@@ -28,6 +28,7 @@ from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Request, Settled, Stream, Tier
 from millpond._streams.message_writer import Messages, MessageWriter
+from millpond._transport import this_process
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -147,6 +148,7 @@ class WorkerStreams:
             follows_order=True,
             keyless_free=not options.keyless_order,
             fair=options.fair,
+            process="{}-{}".format(*this_process.host_and_pid()),
         )
         if options.retries is not None:
             self._worker.retries.SetInParent()
@@ -195,10 +197,6 @@ class WorkerStreams:
         self._prefetch_timer: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
         """The heartbeat that tells the watchdog that the event loop runs."""
-
-    def name_process(self, name: str) -> None:
-        """Tell brokers which process this worker is a part of. Call it before the streams open."""
-        self._worker.process = name
 
     def start(self) -> None:
         """Begin to take messages."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from millpond.cli import readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.health import (
     Problem,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
     from millpond._core.rebalance import Move
     from millpond.admin import BrokerDescription, ClusterStatus, TopicDescription
-    from millpond.admin.activity import FailingTask
+    from millpond.admin.activity import FailingTask, Figures
     from millpond.admin.rebalance import Balancing
     from millpond.client import Client
     from millpond.mirror import MirrorStatus
@@ -111,8 +112,8 @@ def status(common: CommonOptions) -> None:
     refuses records with acks=all because too few are. Each broker is asked directly, for two seconds at most.
     If no majority of the voters can be reached, the last known state is shown. The exit status is 0 whether
     or not the cluster is healthy, and 1 if no broker answers. It also names full queues, and topics that have
-    refused writes in the last minute. It names tasks that keep failing too, and a role such as standby. None
-    of these makes the cluster unhealthy.
+    refused writes in the last minute. It names tasks and queues that keep failing, groups and queues that are
+    behind, and a role such as standby. None of these makes the cluster unhealthy.
 
     Examples:
       millpond cluster status
@@ -124,6 +125,7 @@ def status(common: CommonOptions) -> None:
     refusals: list[Problem] = []
     failing: list[FailingTask] = []
     role: MirrorStatus | None = None
+    figures: Figures | None = None
 
     async def note_role(client: Client) -> None:
         nonlocal role
@@ -132,8 +134,9 @@ def status(common: CommonOptions) -> None:
                 role = await mirror.status(client)
 
     async def note_figures(client: Client) -> None:
+        nonlocal figures
         with suppress(MillpondError):  # the status says what is wrong with the brokers
-            figures = await client.admin.measure(groups=False, timeout=MEASURE_SECONDS)
+            figures = await client.admin.measure(timeout=MEASURE_SECONDS)
             refusals.extend(refusals_of(figures))
             failing.extend(figures.failing)
 
@@ -164,6 +167,7 @@ def status(common: CommonOptions) -> None:
                 "feature_level_held_by": list(found.feature_level_held_by),
                 **lists,
                 "failing_tasks": list(map(failing_as_dict, failing)),
+                **readers.as_json(figures),
             }
         )
         return
@@ -183,6 +187,9 @@ def status(common: CommonOptions) -> None:
     for task in failing:
         says, do = failing_in_words(task)
         print(f"\n{says}\n    {here(do)}")
+    if figures is not None:
+        readers.print_failing(figures.queues)
+        readers.print_behind(figures)
 
 
 @command.command("wait")

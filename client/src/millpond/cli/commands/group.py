@@ -9,6 +9,7 @@ import click
 
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table, printable, say
+from millpond.cli.readers import measure
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, check_not_future, position
 from millpond.errors import InvalidRequest
@@ -38,22 +39,29 @@ def command() -> None:
 @command.command("list")
 @common
 def list_groups(common: CommonOptions) -> None:
-    """List the consumer groups by name. `ls` is short for it.
+    """List the consumer groups by name, with their lag. `ls` is short for it.
+
+    The lag is a few seconds old, and - until it is first measured. For lag as JSON, use `describe`.
 
     Examples:
       millpond group list
       millpond group ls -o json | jq -r .group
     """
 
-    async def work(client: Client) -> list[GroupListing]:
-        return await client.admin.list_groups()
+    async def work(client: Client) -> tuple[list[GroupListing], dict[str, tuple[object, ...]]]:
+        groups = await client.admin.list_groups()
+        if common.as_objects:
+            return groups, {}
+        _, measured = await measure(client, groups=True)
+        return groups, {each.group: (each.lag_records, each.lag_seconds) for each in measured}
 
-    groups = with_client(common, work)
+    groups, lags = with_client(common, work)
     if common.as_objects:
         for group in groups:
             common.print_object(group.as_dict())
         return
-    print_table(("GROUP", "STATE", "MEMBERS"), [(each.group, each.state, each.members) for each in groups])
+    rows = [(each.group, *lags.get(each.group, (None, None)), each.state, each.members) for each in groups]
+    print_table(("GROUP", "LAG", "LAG-SECONDS", "STATE", "MEMBERS"), rows)
 
 
 @command.command("describe")
@@ -92,6 +100,10 @@ def describe(common: CommonOptions, group: str) -> None:
     for each in found.offsets:
         if each.held_up is not None:
             print(f"{each.topic}-{each.partition} is held up {_describe_blocking_transaction(each.held_up)}")
+    if found.members:
+        print()
+        members = [(it.id[:8], it.host, it.pid, it.address, len(it.partitions)) for it in found.members]
+        print_table(("MEMBER", "HOST", "PID", "ADDRESS", "PARTITIONS"), members)
 
 
 def _describe_blocking_transaction(held_up: HeldUp) -> str:

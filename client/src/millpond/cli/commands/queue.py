@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from millpond._core.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
-from millpond.cli import leftovers
+from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.records import json_of, json_of_headers
@@ -22,6 +22,7 @@ from millpond.cli.values import MILLISECONDS, TIMES, Seconds, retries_of, time_o
 from millpond.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from millpond.admin.activity import QueueFigures
     from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
     from millpond.admin.queues import QueueListing
     from millpond.client import Client
@@ -128,28 +129,61 @@ def command() -> None:
 @click.argument("topic", required=False)
 @common
 def list_queues(common: CommonOptions, topic: str | None) -> None:
-    """List the queues of TOPIC, or of all topics, with their settings. `ls` is short for it.
+    """List the queues of TOPIC, or of all topics, with their backlog and settings. `ls` is short for it.
+
+    BACKLOG counts unfinished messages, of which WAITING wait for a retry. For counts as JSON, use `describe`.
 
     Examples:
       millpond queue list
       millpond queue ls -o json | jq -r 'select(.paused) | .topic'
     """
 
-    async def work(client: Client) -> tuple[list[QueueListing], list[Any]]:
+    async def work(client: Client) -> tuple[list[QueueListing], list[Any], list[QueueFigures]]:
         found = await client.admin.list_queues(topic)
         to_describe = [] if common.as_objects else found[:DESCRIBED_MAX]
         asked = (
             client.admin.describe_queue(each.topic, each.group, timeout=POLL_SECONDS) for each in to_describe
         )
-        return found, await asyncio.gather(*asked, return_exceptions=True)
+        described = await asyncio.gather(*asked, return_exceptions=True)
+        return found, described, await _measure(common, client, topic)
 
-    found, described = with_client(common, work)
+    found, described, measured = with_client(common, work)
     settings = {(each.topic, each.group): each.settings for each in found}
     for each in described:
         if not isinstance(each, BaseException):  # an unreachable broker hides only the workers' own settings
             name = each.topic, each.group
             settings[name] = _with_worker_overrides(settings[name], each.members)
-    _print_settings(common, settings)
+    if common.as_objects:
+        _print_settings(common, settings)
+        return
+    columns = "BACKLOG OLDEST-SECONDS WAITING DEAD WORKERS".split()
+    counts: dict[tuple[str, str], Sequence[object]] = {
+        (it.topic, it.group): (readers.backlog_of(it), it.oldest_seconds, it.waiting, it.dead, it.workers)
+        for it in measured
+    }
+    unknown = [None] * len(columns)
+    rows = [(*name, *counts.get(name, unknown), _changed_settings(each)) for name, each in settings.items()]
+    print_table(("TOPIC", "GROUP", *columns, "SETTINGS"), rows)
+    readers.print_failing(measured)
+
+
+async def _measure(common: CommonOptions, client: Client, topic: str | None) -> list[QueueFigures]:
+    """Measure the queues of a topic, or all. JSON output does not need this."""
+    if common.as_objects:
+        return []
+    queues, _ = await readers.measure(client, queues=True)
+    return [queue for queue in queues if topic in (None, queue.topic)]
+
+
+def _changed_settings(settings: QueueSettings) -> str:
+    """Return the settings that differ from the defaults, as `name=value`."""
+    values = zip(_COLUMNS, _settings_row(settings), _settings_row(QueueSettings()), strict=True)
+    changed = [
+        f"{name.lower()}={str(value).lower() if isinstance(value, bool) else value}"
+        for name, value, default in values
+        if value != default
+    ]
+    return " ".join(changed) or "defaults"
 
 
 @command.command("describe")
@@ -168,11 +202,12 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
       millpond queue describe emails --group mailers -o json | jq .oldest_seconds
     """
 
-    async def work(client: Client) -> list[QueueDescription]:
+    async def work(client: Client) -> tuple[list[QueueDescription], list[QueueFigures]]:
         groups = [group] if group else [each.group for each in await client.admin.list_queues(topic)]
-        return [await client.admin.describe_queue(topic, each) for each in groups]
+        described = [await client.admin.describe_queue(topic, each) for each in groups]
+        return described, [each for each in await _measure(common, client, topic) if each.group in groups]
 
-    found = with_client(common, work)
+    found, measured = with_client(common, work)
     if common.as_objects:
         for each in found:
             common.print_object(each.as_dict())
@@ -207,6 +242,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
     if reasons:
         print()
         print_table(("GROUP", "FAILURES", "REASON"), reasons)
+    readers.print_failing(measured)
 
 
 def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:

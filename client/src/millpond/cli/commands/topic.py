@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from millpond.cli import leftovers
+from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
@@ -130,21 +130,26 @@ def list_topics(common: CommonOptions, internal: bool) -> None:
 @click.argument("name")
 @common
 def describe(common: CommonOptions, name: str) -> None:
-    """Show the settings and partitions of the topic NAME.
+    """Show the settings, partitions and readers of the topic NAME.
 
     For each partition: its leader, its replicas, and the offsets at which its log begins and ends. Consumers
     can read up to the high watermark. An offset that no leader could report is -, or null with -o json.
+    The readers are its consumer groups and work queues. A group's lag covers all the topics that it reads.
 
     Examples:
       millpond topic describe orders
       millpond topic describe orders -o json | jq '.partitions[].high_watermark'
     """
 
-    async def work(client: Client) -> TopicDescription:
+    async def work(client: Client) -> None:
         await _warn_of_old_view(client)
-        return await client.admin.describe_topic(name)
+        topic = await client.admin.describe_topic(name)
+        _print_topic(common, topic)
+        is_reachable = all(partition.high_watermark is not None for partition in topic.partitions)
+        if is_reachable and not common.as_objects:
+            readers.print_readers(name, *await readers.measure(client, queues=True, groups=True))
 
-    _print_topic(common, with_client(common, work))
+    with_client(common, work)
 
 
 async def _warn_of_old_view(client: Client) -> None:

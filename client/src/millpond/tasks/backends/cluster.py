@@ -51,7 +51,6 @@ from millpond.tasks.backends.base import (
     writes_of,
 )
 from millpond.tasks.backends.names import LANE, lane_in, prefix_of
-from millpond.tasks.session import worker_name
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, Priority, companion
 from millpond.wire.errors import (
     Forbidden,
@@ -604,7 +603,6 @@ class _ClusterWorker:
 
     def __init__(self, worker: Worker[Any, Any]) -> None:
         source = worker._source  # noqa: SLF001 - it is not for programs
-        source.name_process(worker_name())
         source.let_acks_wait()
         self.run = worker.run
         self.health_problems = worker.troubles

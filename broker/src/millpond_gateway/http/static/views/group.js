@@ -33,12 +33,14 @@ function Members({ found }) {
   const rows = found.members.map((member) => ({ ...member, lag: member.partitions.reduce((sum, each) => sum + (lags.get(nameOf(each)) ?? 0), 0) }));
   const columns = [
     { label: "Member", cell: (row) => html`<span class="short">${row.client_id || row.id}</span> ${stuck(row)}`, sort: (row) => row.client_id },
+    { label: "Host", cell: (row) => html`<span class="short" title=${row.host}>${row.host ?? "–"}</span>`, sort: (row) => row.host ?? "" },
+    { label: "PID", number: true, cell: (row) => row.pid ?? "–" },
     { label: "Address", cell: (row) => row.address, sort: (row) => row.address },
     { label: "Partitions", wide: true, cell: (row) => row.partitions.map(nameOf).join(", ") || "none" },
     numeric("Lag in records", "lag"),
   ];
   return html`<${List} name="members" rows=${rows} columns=${columns} rowKey=${(row) => row.id}
-    text=${(row) => `${row.id} ${row.client_id} ${row.address}`} empty="The group has no members." />`;
+    text=${(row) => `${row.id} ${row.client_id} ${row.address} ${row.host ?? ""} ${row.pid ?? ""}`} empty="The group has no members." />`;
 }
 
 function Actions({ found }) {

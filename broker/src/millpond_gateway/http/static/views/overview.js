@@ -4,7 +4,7 @@ import { lagOf } from "./groups.js";
 import { History } from "./history.js";
 
 const FIRST_ROWS = 5;
-const TABS = { dead_letters: "failures", no_workers: "workers" };
+const TABS = { dead_letters: "failures", no_workers: "workers", queue_failing: "waiting" };
 const APP_TABS = { ...TABS, queue_paused: "queues", queue_at_depth: "queues", queue_slow: "queues" };
 
 // The address at which the cause of an item can be seen.

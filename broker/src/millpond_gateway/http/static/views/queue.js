@@ -8,6 +8,7 @@ import { Failures } from "./failures.js";
 import { History } from "./history.js";
 import { messageFields } from "./messages.js";
 import { isAtDepth, Pause, QueueState } from "./queues.js";
+import { Reruns } from "./reruns.js";
 import { Workers } from "./workers.js";
 
 const STATES = {
@@ -110,9 +111,14 @@ function Tab({ queue }) {
 export function Queue({ topic, group }) {
   const result = useData(url`/v1/queues/${topic}`, { group });
   const found = result.data;
+  const failing = useData("/v1/summaries/queues", { topic, limit: 1000 }).data?.queues.find((each) => each.group === group)?.failing;
   return html`<${Page} title=${group === topic ? topic : `${group} on ${topic}`} trail=${[["Queues", href(["queues"])]]}
-    badges=${found && html`<${QueueState} queue=${found} />`} actions=${found && html`<${Pause} queue=${found} />`}>
+    badges=${found && html`<${QueueState} queue=${{ ...found, failing }} />`}
+    actions=${found && html`<${Reruns} queue=${found} /><${Pause} queue=${found} />`}>
     <${Loaded} of=${result}>${(queue) => html`
+      ${failing && html`<${Notice} tone="bad">
+        The queue keeps failing: ${plural(failing.failed, "attempt")} in ${duration(failing.seconds)}. ${failing.error && `The latest error: ${failing.error}`}
+      <//>`}
       ${isAtDepth(queue) && html`<${Notice} tone="bad">
         The queue is full, and refuses new messages: its depth is ${count(queue.depth)}. Let workers catch up, or raise the depth.
       <//>`}

@@ -8,6 +8,7 @@ export const QueueState = ({ queue }) => html`<${Activity} queue=${queue} /> ${i
 
 function Activity({ queue }) {
   if (queue.paused) return html`<${Badge} tone="warn">paused<//>`;
+  if (queue.failing) return html`<${Badge} tone="bad">failing<//>`;
   if (queue.workers) return html`<${Badge} tone="good">working<//>`;
   return html`<${Badge} tone=${queue.ready + queue.waiting ? "bad" : "quiet"}>no workers<//>`;
 }
@@ -34,15 +35,16 @@ export const queueColumns = (labels) => [
   { label: "Oldest", number: true, cell: (row) => duration(row.oldest_seconds || null) },
 ];
 
-const COLUMNS = [
+export const QUEUE_COLUMNS = [
   { label: "Topic", wide: true, cell: (row) => html`<a href=${href(["queues", row.topic, row.group])}>${row.topic}</a>` },
   { label: "Group", cell: (row) => html`<span class="short" title=${row.group}>${row.group}</span>` },
+  { label: "Backlog", number: true, cell: (row) => count(row.ready + row.leased + row.waiting) },
   ...queueColumns(["Ready", "Leased", "Waiting", "Dead"]),
 ];
 
 export function Queues() {
   return html`<${Page} title="Queues">
-    <${PagedList} name="queues" path="/v1/summaries/queues" query=${{ tasks: false }} items="queues" columns=${COLUMNS}
+    <${PagedList} name="queues" path="/v1/summaries/queues" query=${{ tasks: false }} items="queues" columns=${QUEUE_COLUMNS}
       rowKey=${(row) => `${row.topic} ${row.group}`} empty="There are no work queues. One appears when its first worker connects." />
   <//>`;
 }

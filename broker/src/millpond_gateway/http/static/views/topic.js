@@ -1,10 +1,12 @@
-// One topic: its size, its messages, its partitions and its settings.
+// One topic: its size, its messages, its partitions, its readers and its settings.
 import {
-  Action, api, Badge, bytes, count, Dialog, Field, go, href, html, List, Loaded, Notice, Page, plural, Stats, steps, Tabs, url, useData, useRights,
-  useTab,
+  Action, api, Badge, bytes, Card, count, Dialog, Field, go, href, html, List, Loaded, Notice, Page, PagedList, plural, Stats, steps, Tabs, url,
+  useData, useRights, useTab,
 } from "../frame/index.js";
+import { GROUP_COLUMNS } from "./groups.js";
 import { History } from "./history.js";
 import { Messages } from "./messages.js";
+import { QUEUE_COLUMNS } from "./queues.js";
 import { Send } from "./send.js";
 import { Settings } from "./topic-settings.js";
 
@@ -35,6 +37,16 @@ function Partitions({ topic }) {
     <${List} name="partitions" rows=${topic.partitions} columns=${columns} rowKey=${({ partition }) => partition}
       text=${({ partition, leader }) => `partition ${partition} broker ${leader ?? "none"}`} />`;
 }
+
+const Readers = ({ topic }) => html`
+  <${Card} title="Consumer groups">
+    <${PagedList} name="groups" path="/v1/summaries/groups" query=${{ topic }} items="groups" columns=${GROUP_COLUMNS}
+      rowKey=${(row) => row.group} empty="No consumer group reads this topic." />
+  <//>
+  <${Card} title="Work queues">
+    <${PagedList} name="queues" path="/v1/summaries/queues" query=${{ topic }} items="queues" columns=${QUEUE_COLUMNS}
+      rowKey=${(row) => row.group} empty="No work queue reads this topic." />
+  <//>`;
 
 function AddPartitions({ topic, close }) {
   const now = topic.partitions.length;
@@ -89,7 +101,7 @@ export function Topic({ topic: name }) {
     <${Action} label="Send a message" primary allowed=${may("write", "topic", name)} dialog=${(close) => html`<${Send} topic=${result.data} close=${close} />`} />
     <${Action} label="Add partitions" allowed=${mayChange} dialog=${(close) => html`<${AddPartitions} topic=${result.data} close=${close} />`} />
     <${Action} label="Delete" danger allowed=${mayChange} confirm=${({ signal }) => askToDelete(name, signal)} run=${remove} done="The topic was deleted." />`;
-  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["traffic", "Traffic"], ["settings", "Settings"]];
+  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Readers"], ["traffic", "Traffic"], ["settings", "Settings"]];
   return html`
     <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
       <${Loaded} of=${result}>${(topic) => html`
@@ -101,6 +113,7 @@ export function Topic({ topic: name }) {
         ]} />
         <${Tabs} tabs=${tabs.filter(Boolean)} current=${tab} />
         ${tab === "partitions" ? html`<${Partitions} topic=${topic} />`
+          : tab === "readers" ? html`<${Readers} topic=${name} />`
           : tab === "settings" ? html`<${Settings} topic=${topic} mayChange=${mayChange} />`
           : tab === "traffic" ? html`<${History} topic=${name} charts=${["traffic", "bytes", "latency"]} />`
           : html`<${Messages} topic=${topic} />`}`}

@@ -1,0 +1,27 @@
+// The buttons that run a queue's messages again after a fix.
+import { Action, api, Dialog, Field, html, Notice, plural, url, useLoad, useRights, useState } from "../frame/index.js";
+
+// It can be sent only while it shows the count for its time.
+function Replay({ topic, group, close }) {
+  const [time, setTime] = useState("");
+  const replay = (signal, more) => api("POST", url`/v1/queues/${topic}/replay`, { query: { group, since: new Date(time).getTime(), ...more }, signal });
+  const { data, error } = useLoad(async (signal) => (time ? { time, ...(await replay(signal, { dry_run: true })) } : {}), [time], { every: 0 });
+  const preview = data?.time === time && !error ? data : null;
+  return html`<${Dialog} title="Replay finished messages" close=${close} label="Replay" danger explicit disabled=${!preview?.count}
+    submit=${(_, { signal }) => replay(signal)} done=${({ count }) => `Replaying ${plural(count, "message")}.`}>
+    <${Field} label="Sent since" name="since" type="datetime-local" required hint="In this browser's time zone."
+      onInput=${(event) => setTime(event.target.value)} />
+    ${error && html`<${Notice} tone="bad">${error.message}<//>`}
+    ${preview && html`<p role="status">
+      Workers will get <strong>${plural(preview.count, "message")}</strong> again, including any that were purged or are dead.
+    </p>`}
+  <//>`;
+}
+
+export function Reruns({ queue: { topic, group, waiting } }) {
+  const allowed = useRights()("administer", "group", group);
+  const retry = () => api("POST", url`/v1/queues/${topic}/retry-now`, { query: { group } });
+  return html`
+    <${Action} label="Retry now" primary allowed=${allowed && waiting > 0} run=${retry} done=${({ count }) => `Retrying ${plural(count, "message")}.`} />
+    <${Action} label="Replay" allowed=${allowed} dialog=${(close) => html`<${Replay} topic=${topic} group=${group} close=${close} />`} />`;
+}
