@@ -339,7 +339,7 @@ class WorkQueues:
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
             while offsets:
                 table = await call.wait_for_table()
-                retried, offsets = retry_now(table, offsets, self._clock.monotonic(), self._clock.now_ms())
+                retried, offsets = retry_now(table, offsets, self._clock.now_ms())
                 total += retried
                 await call.wait_until_stored(table)
         return total

@@ -317,7 +317,7 @@ def change(
     table.records.look_ahead(now)
 
 
-def retry_now(table: LeaseTable, offsets: Iterable[int], now: float, now_ms: int) -> tuple[int, list[int]]:
+def retry_now(table: LeaseTable, offsets: Iterable[int], now_ms: int) -> tuple[int, list[int]]:
     """End the retry delays of failed records, and skip all other records (rule Q24).
 
     Return how many delays have ended, and the offsets to pass again once the pending steps are stored.
@@ -334,10 +334,10 @@ def retry_now(table: LeaseTable, offsets: Iterable[int], now: float, now_ms: int
         entry = table.changes.latest_redelivery(offset)
         if entry is None or not _awaits_retry(entry, now_ms):
             continue
-        if table.changes.is_unstored(offset):  # a step applies its moves first, and would overwrite them
+        if table.changes.is_unstored(offset) or table.records.is_waking(offset):
             unstored.append(offset)
         else:
-            table.records.make_due(offset, now)
+            table.records.make_due(offset, entry)
             retried += 1
     return retried, unstored
 

@@ -350,24 +350,28 @@ class AvailableRecords:
             room -= records.end - records.start
             self._reopened_last = records.end - 1
 
-    def make_due(self, offset: int, now: float) -> None:
-        """End the delay of a record whose `Redelivery` is stored, and leave it open or deferred (rule Q24).
+    def is_waking(self, offset: int) -> bool:
+        """Whether a record was woken by a move that is not stored yet."""
+        return offset in self._waking
 
-        A move that wakes a record can set its due time, so this stores two moves that otherwise cancel out.
+    def make_due(self, offset: int, entry: Redelivery) -> None:
+        """End the delay of a record whose last change is stored. `entry` is its history (rule Q24).
+
+        A record that is deferred or doubtful has to stay so. A move that wakes a record can set its due time,
+        so such a record gets two moves that otherwise cancel out.
         """
-        move = self._changes.move
-        row = next(self._progress.deferred.rows(offset, offset + 1), None)
-        if row is not None:
-            move(Move(offset, offset + 1, ticket=self._changes.new_ticket(), due_ms=AT_ONCE_MS))
-            move(Move(offset, offset + 1, row.key, row.note.size_bytes))
-            self._placement.note_due(offset)
-            return
-        ticket = self._progress.redeliveries[offset].ticket  # it stays, so that no lease becomes void
-        move(Move(offset, offset + 1))
-        move(Move(offset, offset + 1, ticket=ticket, due_ms=AT_ONCE_MS))
+        changes = self._changes
+        record = Range(offset, offset + 1)
         if offset in self._waiting:
             self._waiting.remove(offset)
-            self._waiting.add(offset, now)
+            changes.set_redelivery(record, entry._replace(due_ms=AT_ONCE_MS))
+        elif (row := next(self._progress.deferred.rows(*record), None)) is not None:
+            changes.move(Move(*record, ticket=changes.new_ticket(), due_ms=AT_ONCE_MS))
+            changes.move(Move(*record, row.key, row.note.size_bytes))
+            self._placement.note_due(offset)
+        else:
+            changes.move(Move(*record))
+            changes.move(Move(*record, ticket=entry.ticket, due_ms=AT_ONCE_MS))  # no lease becomes void
 
     # --- keys, for an order or turns (rules Q18 and Q19) ------------------------------------------------
 

@@ -277,7 +277,7 @@ def test_an_early_retry_delivers_each_failed_message_once_with_its_failure_count
         queue.table.leave("w", queue.now_ms)
     total, offsets = 0, range(120)
     while offsets:
-        retried, offsets = retry_now(queue.table, offsets, queue.now, queue.now_ms)
+        retried, offsets = retry_now(queue.table, offsets, queue.now_ms)
         total += retried
         queue.lead()
         while queue.table.changes.has_changes:
