@@ -81,7 +81,18 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "group delete",
         *(
             f"queue {name}"
-            for name in ("list", "describe", "peek", "redrive", "purge", "pause", "resume", "delete")
+            for name in (
+                "list",
+                "describe",
+                "peek",
+                "redrive",
+                "retry",
+                "replay",
+                "purge",
+                "pause",
+                "resume",
+                "delete",
+            )
         ),
         "queue alter",
         "queue defaults",
