@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -85,11 +86,20 @@ func (t *Tasks) namesPlainJob(ctx context.Context, call jobCall) (bool, error) {
 		return false, nil
 	case err != nil:
 		return false, err
+	case view.status.Owned == nil && view.status.Call.isOfOtherTask(call):
+		const reason = "the id %q belongs to a job of task %s, so %s was not enqueued"
+		return false, errorf(ErrInvalidRequest, reason, call.ID, view.status.Call.Task, call.Task)
 	case call.IsDebounced && view.status.Owned == nil:
 		const reason = "Debounce cannot replace job %s, which was enqueued without JobID"
 		return false, errorf(ErrInvalidRequest, reason, call.ID)
 	}
-	return !call.IsDebounced, nil
+	return !call.IsDebounced && view.status.Owned == nil, nil
+}
+
+// isOfOtherTask says whether a plain job certainly belongs to another task than a new call (rule J17).
+func (c jobCall) isOfOtherTask(call jobCall) bool {
+	isShared := func(name string) bool { return name == call.Task || slices.Contains(call.Aliases, name) }
+	return c.Aliases != nil && !isShared(c.Task) && !slices.ContainsFunc(c.Aliases, isShared)
 }
 
 // Cancel cancels the job, and returns its state. A job that has not begun never does. A running one is told

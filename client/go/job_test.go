@@ -98,6 +98,9 @@ func testFinding(s *scene, tasks *Tasks) {
 
 	plain := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 1}, After(time.Hour)))
 	equal(s.T, must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 2}, JobID(plain.ID))).IsNew, false)
+	for _, id := range []string{first.ID, plain.ID} {
+		s.is(errOf(tasks.Enqueue(s.ctx, "approve", nil, JobID(id))), ErrInvalidRequest)
+	}
 
 	type line struct {
 		Price float64 `json:"price"`

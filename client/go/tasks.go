@@ -73,6 +73,7 @@ type jobCall struct {
 	IsDebounced bool            `json:"is_debounced,omitempty"`
 	IsStrict    bool            `json:"is_strict,omitempty"`
 	Fair        string          `json:"fair,omitempty"`
+	Aliases     []string        `json:"aliases"` // of the task that started the job; nil if unknown
 
 	// Only Python sets these.
 	Kind   string                   `json:"kind,omitempty"`
@@ -85,6 +86,7 @@ func (p *Producer) Tasks(app string) *Tasks { return &Tasks{producer: p, prefix:
 
 // JobID chooses the id of a job: 1 to 200 printable characters. While a job with this id is kept, Enqueue
 // returns that one and makes no other. So the call can be repeated after [ErrOutcomeUnknown].
+// An id that belongs to a job of another task gives [ErrInvalidRequest].
 func JobID(id string) SendOption { return func(s *sending) { s.jobID = &id } }
 
 // Debounce delays a job, and lets a later call replace its arguments and its time while it waits. Calls
@@ -279,6 +281,7 @@ func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
 		EnqueuedMs: now.UnixMilli(), KeepMs: int64(math.Round(t.Keep * 1000)),
 		Priority: cmp.Or(s.priority, t.Priority), IsStrict: string(encoded) != "{}",
 		IsUnique: t.Unique != nil, IsDebounced: s.debounce != nil,
+		Aliases: append([]string{}, t.Aliases...),
 	}
 	if s.jobID != nil {
 		call.ID = *s.jobID

@@ -62,6 +62,8 @@ async def test_a_job_is_enqueued_by_name_and_awaited(call, gateway, name):
     new = {"task": "shop.divide", "arguments": {"a": 6, "b": 4}}
     first, again = [(await call("POST", "/jobs", new, Idempotency_Key="order/17")).json for _ in range(2)]
     assert (first, again) == ({"id": "order/17", "is_new": True}, {"id": "order/17", "is_new": False})
+    other = await call("POST", "/jobs", {"task": "shop.chat", "arguments": {"turns": 1}, "id": "order/17"})
+    assert (other.status, "belongs to a job of task shop.divide" in str(other.json)) == (400, True)
     job = (await call("GET", f"/jobs/{quote('order/17', safe='')}?wait=25")).json
     assert (job["state"], job["result"], job["arguments"]) == ("done", 1.5, new["arguments"])
     assert job["enqueued_at"] <= job["finished_at"]

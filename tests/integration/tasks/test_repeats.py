@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.tasks import Prepared, current
+from tests.integration.tasks.conftest import warns_of_other_arguments
 
 
 def test_a_stored_call_with_the_id_of_a_waiting_job_returns_that_job(world):
@@ -12,10 +13,12 @@ def test_a_stored_call_with_the_id_of_a_waiting_job_returns_that_job(world):
     task = world.app.task(lambda number: ran.append(number) or number)
     job = task.enqueue(1)
     stored = bytes(task.using(id=job.id).prepare(2))
-    assert not world.app.send(Prepared.from_bytes(stored)).is_new
+    with warns_of_other_arguments():
+        assert not world.app.send(Prepared.from_bytes(stored)).is_new
     world.start()
     assert job.result(30) == 1
-    assert not world.app.send(Prepared.from_bytes(stored)).is_new
+    with warns_of_other_arguments():
+        assert not world.app.send(Prepared.from_bytes(stored)).is_new
     assert ran == [1]
 
 

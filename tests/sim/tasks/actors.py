@@ -10,7 +10,7 @@ from millpond.tasks._rules import batches as todays_batches
 from millpond.tasks._rules import schedules
 from millpond.tasks._rules.port import Repeated
 from millpond.tasks.task import declaration_of
-from tests.sim.tasks.judge import storing_outcome
+from tests.sim.tasks.judge import IDS, require, storing_outcome
 from tests.sim.tasks.programs import LEVEL_10, app_of, rules_of
 from tests.sim.tasks.world import Process, Sleep
 
@@ -121,13 +121,30 @@ class Caller(Program):
         job = await self.jobs.enqueue(self.call(task, **options), is_named="id" in options)
         self.judge.told.append(job.id)
 
+    async def share_id(self):
+        """Two tasks use the same ids, and one of them has another name in each release."""
+        call = self.call(self.random.choice(["plain", "limited"]), id=f"order-{self.random.randrange(3)}")
+        try:
+            await self.jobs.enqueue(call, is_named=True, is_stored=self.random.random() < 0.5)
+        except InvalidRequest:
+            self.judge.check_id(call, is_rejected=True)
+        else:
+            self.judge.check_id(call, is_rejected=False)
+            self.judge.told.append(call.id)
+
     async def store(self):
         """A row of an outbox, perhaps with the id of another job."""
         named = self.judge.told[-1:] if self.random.random() < 0.5 else []
         call = self.call(self.random.choice(["plain", "unique"]), id=next(iter(named), None))
 
         async def send(jobs):
-            self.judge.told += [it.id for it in await jobs.enqueue_many([call], is_stored=True, named=named)]
+            try:
+                found = await jobs.enqueue_many([call], is_stored=True, named=named)
+            except InvalidRequest as error:
+                is_conflict = "belongs to a job" in error.reason and f"task {call.task}," not in error.reason
+                require(is_conflict, IDS, error.reason)
+            else:
+                self.judge.told += [it.id for it in found]
 
         self.world.start(self._relay(send))
 

@@ -26,6 +26,7 @@ UNIQUE = "uniqueness holds"
 THEN = "then is enqueued once"
 RUNS = "no planned run is missed"
 REMOVED = "a removed schedule stops"
+IDS = "an id is rejected exactly if it belongs to another task"
 EDITS = "the last edit runs last"
 TYPES = "callers may send the types of a release that has just declared"
 ONE_ATTEMPT = "a job without retries has one attempt"
@@ -182,6 +183,14 @@ class Judge:
             for other in beside:
                 is_excused = self._unfenced & {call.message_key, other.message_key}
                 require(other.task != call.task or is_excused, UNIQUE, call.id, "runs beside", other.id)
+
+    def check_id(self, call, *, is_rejected):
+        """For an id that several tasks use, and whose job is never replaced."""
+        existing = self.statuses[call.id].call
+        is_same = existing.task == call.task or {existing.task, call.task} == {"limited", "renamed"}
+        if is_same or not self.has_had_earlier:  # legacy SDKs drop the aliases
+            require(is_rejected != is_same, IDS, call.id, existing.task, call.task)
+        self._world.counts["rejected ids"] += is_rejected
 
     def begin_edit(self, task):
         self._edits[task].append([self._world.clock.now_ms, None])

@@ -7,6 +7,7 @@ import textwrap
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from millpond._jobs import identity
 from millpond._jobs.owner import (
     batches,
     finalizing,
@@ -59,6 +60,12 @@ MUTANTS = {
     ),
     "a stored call makes a second job": Mutant(
         judge.ONE_END, starting._stands_for, "return not is_over or", "return False and"
+    ),
+    "an id returns the job of another task": Mutant(
+        judge.IDS, starting._enqueue, "raise id_conflict(status.call, call)", "return Accepted(call.id)"
+    ),
+    "a rollback loses the ids of a renamed task": Mutant(
+        judge.IDS, identity.is_of_other_task, "existing.aliases", "()"
     ),
     "a renamed task has another limit": Mutant(judge.LIMITS, Task.slot_of, "self.name)[0]", "self.name)[-1]"),
     "a key is taken from its holder": Mutant(judge.UNIQUE, unique.take, "if not is_replaced:", "if False:"),

@@ -74,6 +74,7 @@ class Run:
         while world.fault_rate:
             what, draw = self.random.choice(self.acts), self.random.random()
             what = "cancel_batch" if what == "batch" and draw > 0.85 else what
+            what = "share_id" if what in ("enqueue", "store") and draw > 0.8 else what
             caller = self._start(
                 Caller,
                 self.random.choice(["one", "two"]),

@@ -101,6 +101,13 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     """
 
 
+class Origin(Struct, frozen=True):
+    """The task that started a job, and a digest of its arguments, which is empty if they are unknown."""
+
+    task: str
+    digest: str
+
+
 class TaskCall(Struct, frozen=True, omit_defaults=True):
     """One call of a task, as the message in its queue. Times are in ms since 1970."""
 
@@ -166,6 +173,12 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """For a pass after a clock was ahead: the least time that the waits begun by that clock have lasted."""
     shape: Raw = NULL
     """What the JSON of `arguments` does not say, such as which fields of a model were set."""
+    aliases: tuple[str, ...] | None = None
+    """The aliases of the task that started the job (rule J17). None: unknown, since an older version has
+    written or rewritten the call.
+    """
+    origin: Origin | None = None
+    """How the job started, once a new run has replaced `task` and `arguments`."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.
@@ -412,6 +425,7 @@ def call_of(
         is_unique=task.unique is not None,
         is_debounced=is_debounced,
         fair=fair,
+        aliases=task.aliases,
     )
 
 

@@ -35,6 +35,7 @@ from millpond.tasks._rules.schemas import check_types
 from millpond.tasks._rules.waiting import wait
 from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.backends.names import app_in, check_app_name, prefix_of
+from millpond.tasks.job import warn_if_mismatched
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import AppSession, Work
@@ -274,7 +275,9 @@ class JobCalls:
         the rest. Raises UnknownTask unless a worker has declared the task.
         """
         call = await self._call(task, arguments, Options(delay, at, ttl, priority, queue, id, debounce))
-        return await self._jobs.enqueue(call, is_named=id is not None)
+        job = await self._jobs.enqueue(call, is_named=id is not None)
+        warn_if_mismatched(job)
+        return Enqueued(*job)
 
     async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> TaskCall:
         """Make the message of a job from a worker's declaration of its task, and check its arguments."""

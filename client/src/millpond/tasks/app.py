@@ -33,7 +33,7 @@ from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
-from millpond.tasks.job import Batch, Job, job_of, look_up_batch
+from millpond.tasks.job import Batch, Job, job_of, look_up_batch, with_warnings
 from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
@@ -399,10 +399,10 @@ class App:
         return (await self.asend_many([prepared]))[0]
 
     def send_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return self.session.call(self.sending(list(prepared)))
+        return with_warnings(self.session.call(self.sending(list(prepared))))
 
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return await self.session.acall(self.sending(list(prepared)))
+        return with_warnings(await self.session.acall(self.sending(list(prepared))))
 
     def sending(
         self, prepared: Sequence[Prepared], *, is_stored: bool = True, is_named: bool = True

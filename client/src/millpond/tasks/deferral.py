@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Protocol
 
 from millpond.tasks._rules.jobs import Enqueued
-from millpond.tasks.job import job_of
+from millpond.tasks.job import job_of, with_warnings
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -43,6 +43,7 @@ class Deferred:
         for job, enqueued in zip(self.jobs, sent, strict=True):
             job.id = enqueued.id
             job.is_new = enqueued.is_new
+        with_warnings(sent)
 
 
 class Deferral(Protocol):

@@ -20,10 +20,11 @@ from millpond._jobs.status import JobInfo, State, Status, View, failure_of
 from millpond.tasks._advice import missing_attribute
 from millpond.tasks._output import JobOutput
 from millpond.tasks._rules.batches import Record, cancel_batch, count_states, find_batch, jobs_in
-from millpond.tasks._rules.jobs import Enqueued, Jobs
+from millpond.tasks._rules.jobs import Enqueued, Jobs, Mismatched
 from millpond.tasks._rules.reasons import ERROR_CHARACTERS_MAX
 from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
 from millpond.tasks._values.storing import sent_to_job
+from millpond.tasks._warnings import warn
 from millpond.tasks.session import Work, new_id
 from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout
@@ -41,7 +42,7 @@ class Job(Generic[R]):
     whose name begins with `a`.
     """
 
-    __slots__ = ("_app", "_edits", "_lane", "_sent", "id", "is_coming", "is_new")
+    __slots__ = ("_app", "_edits", "_lane", "_mismatched", "_sent", "id", "is_coming", "is_new")
 
     def __init__(
         self,
@@ -53,6 +54,7 @@ class Job(Generic[R]):
         edits: str = "",
         sent: TaskCall | None = None,
     ) -> None:
+        self._mismatched: Mismatched | None = None
         self._sent = sent
         """The job's message, if this process has sent it. While the job has no status, a command then need
         not search its queue.
@@ -293,7 +295,29 @@ def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> 
         edits = call.key or call.id
     is_own_message = is_sent and job.is_new and not call.key
     sent = call if is_own_message else None
-    return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
+    handle: Job[Any] = Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
+    if isinstance(job, Mismatched):
+        handle._mismatched = job  # noqa: SLF001 - of this module
+    return handle
+
+
+def warn_if_mismatched(job: Enqueued | None) -> None:
+    """Give a TaskWarning if `id=` has found a job that will not do the call's work. It names the program's
+    line only in the caller's thread.
+    """
+    if isinstance(job, Mismatched):
+        text = (
+            f"nothing was enqueued: job {job.id!r} already exists and {job.mismatch}. Use a new id,"
+            " `job.retry()` to run a cancelled job, or debounce= to replace a job"
+        )
+        warn(job.task, job.mismatch, text)
+
+
+def with_warnings(jobs: list[Job[R]]) -> list[Job[R]]:
+    """Apply `warn_if_mismatched` to handles that were created in the session's thread, and return them."""
+    for job in jobs:
+        warn_if_mismatched(job._mismatched)  # noqa: SLF001 - of this module
+    return jobs
 
 
 class Batch(Generic[R]):
@@ -448,4 +472,7 @@ def warn_if_other(stored: Record | None, own: Record) -> None:
     """
     if stored is not None and not stored.has_same_jobs(own):
         template = "batch %s exists with other jobs, so these of %s are not sent"
+        logging.getLogger("millpond").warning(template, own.name, own.task)
+    elif stored is not None and stored.is_cancelled and stored.token != own.token:
+        template = "batch %s exists and was cancelled, so these jobs of %s are not sent"
         logging.getLogger("millpond").warning(template, own.name, own.task)

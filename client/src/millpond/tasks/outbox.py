@@ -26,6 +26,8 @@ from millpond._background import Tasks
 from millpond._core.worker.messages import reason_of
 from millpond.tasks._duplicates import note_original
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._warnings import TaskWarning
+from millpond.tasks.job import with_warnings
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import MillpondError
@@ -212,6 +214,11 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
             try:
                 (enqueued,) = await app.sending([job])(jobs)
                 await note_original(job.call, enqueued.id, jobs)
+                with_warnings([enqueued])
+            except (
+                TaskWarning
+            ) as warning:  # a filter has made it an error, but the row must not be sent again
+                _log.warning("%s", warning)
             except Exception as error:  # no row may hold up the others, whatever it has
                 failures[row] = error
                 if _is_transient(error):  # the row is sent again soon, and later ones must not overtake it

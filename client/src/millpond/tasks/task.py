@@ -28,8 +28,9 @@ from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, Record, enqueue_batch, plan
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.schemas import Declaration
+from millpond.tasks._warnings import warn
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
-from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other
+from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_mismatched, warn_if_other
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
@@ -106,9 +107,11 @@ class Bound(Generic[P, R]):
 
         delay, at: when the job is due: after this time, or at an aware datetime.
         ttl: how long after that the job expires, unless it is running, has ended or has waited in a step.
-        priority, queue: in place of the task's.
-        id: the job's id. While a job with this id is known, `enqueue` returns that one. For `enqueue_many`,
-            it is the id of the batch.
+        priority, queue: in place of the task's. Each queue counts a `limit` or `rate` separately, so another
+            queue gives a TaskWarning for such a task.
+        id: the job's id. While a job with this id is known, `enqueue` returns that one, with a
+            TaskWarning if it has other arguments or was cancelled. It raises InvalidRequest if another task
+            started that job. For `enqueue_many`, it is the id of the batch.
         debounce: a delay that begins anew with each call. A call replaces the waiting job that has the same
             `id`, or else the same unique key, or else the same arguments. If that job has begun, the task
             runs once more.
@@ -139,7 +142,10 @@ class Bound(Generic[P, R]):
             "debounce": debounce,
         }
         changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
-        return Bound(self._task, replace(self._options, **changes), deferral)
+        bound = Bound(self._task, replace(self._options, **changes), deferral)
+        if queue is not None:
+            _warn_of_split_limit(self._task, queue)
+        return bound
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Make a job, which is on disk when this returns. `aenqueue` is the twin for coroutines.
@@ -156,7 +162,7 @@ class Bound(Generic[P, R]):
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # as in `submit`
-            return self._job(call, await session.acall(self._submit(call)))
+            return self._named_job(call, await session.acall(self._submit(call)))
         return self._job(call, await session.aenqueue(call, self._submit(call)))
 
     def submit(self, call: TaskCall) -> Job[R]:
@@ -167,7 +173,7 @@ class Bound(Generic[P, R]):
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # another job may have this id, so the fast path cannot send it
-            return self._job(call, session.call(self._submit(call)))
+            return self._named_job(call, session.call(self._submit(call)))
         return self._job(call, session.enqueue(call, self._submit(call)))
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
@@ -262,6 +268,10 @@ class Bound(Generic[P, R]):
     def _job(self, call: TaskCall, job: Enqueued) -> Job[R]:
         return job_of(self._task.app, call, job)
 
+    def _named_job(self, call: TaskCall, job: Enqueued) -> Job[R]:
+        warn_if_mismatched(job)
+        return self._job(call, job)
+
     def _deferred(
         self, calls: Sequence[TaskCall], then: TaskCall | None = None, batch: Record | None = None
     ) -> Deferred:
@@ -317,9 +327,11 @@ class Bound(Generic[P, R]):
         async def submit(jobs: Jobs) -> Batch[R]:
             app = self._task.app
             record, enqueued = await enqueue_batch(jobs, planned)
+            # `enqueue_batch` has compared the tasks if both records have their aliases.
+            is_compared = record.aliases is not None and planned.record.aliases is not None
             # An earlier batch may name this task by an alias. One without members names no task.
             has_other_name = record.task not in ("", planned.record.task)
-            if has_other_name and app.find_task(record.task) is not self._task:
+            if has_other_name and not is_compared and app.find_task(record.task) is not self._task:
                 raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
             warn_if_other(record, planned.record)
             members = [Job[R](app, job.id, record.lane, is_new=job.is_new) for job in enqueued]
@@ -395,6 +407,17 @@ class AsyncTask(Task[P, R]):
     if TYPE_CHECKING:
 
         def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...  # type: ignore[override] # that is its purpose
+
+
+def _warn_of_split_limit(task: Task[Any, Any], queue: str) -> None:
+    info = task.settings.info
+    is_limited = task.settings.limit is not None or info.rate is not None
+    if is_limited and queue != info.queue:
+        text = (
+            f"limit= and rate= are counted per queue, so its jobs in {queue!r} run in addition to those in"
+            f" {info.queue!r}. Keep them in one queue, and use priority= for urgent jobs"
+        )
+        warn(task.name, "queue", text)
 
 
 def declaration_of(task: Task[Any, Any], *, has_outbox: bool = False) -> Declaration:

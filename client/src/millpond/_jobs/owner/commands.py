@@ -458,6 +458,8 @@ class Accepted(_Answer, frozen=True):
     is_new: bool = False
     edit_ms: int = 0
     """If the call is a debounced one that has to wait for this job's end: the call's time."""
+    mismatch: str = ""
+    """Why the job with the call's id will not do the call's work; see `identity.mismatch_of`."""
 
 
 class Described(_Answer, frozen=True):

@@ -20,6 +20,7 @@ from millpond._jobs.history import (
     history_too_large,
     late_signal,
 )
+from millpond._jobs.identity import origin_of
 from millpond._jobs.outcomes import after_attempt
 from millpond._jobs.owner import output
 from millpond._jobs.owner.batches import member_ended
@@ -477,6 +478,7 @@ def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
         expires_ms = successor.expires_ms + shift_ms
     return replace(
         call,
+        origin=origin_of(call),
         task=successor.task,
         lane=successor.lane,
         arguments=successor.arguments,

@@ -13,6 +13,7 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.identity import id_conflict, is_of_other_task, mismatch_of
 from millpond._jobs.owner.batches import waiting_again
 from millpond._jobs.owner.change import Change
 from millpond._jobs.owner.commands import (
@@ -140,6 +141,12 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     is_own = status is not None and owned_of(status).request == request.id  # this request has made the job
     if status is not None and is_own and not call.is_debounced:  # so no note has another answer
         return Later() if is_undecided(status) else Accepted(call.id, is_new=True)
+    # This precedes the notes, since the stored calls of two tasks may have the same id and millisecond.
+    if status is not None and _has_other_task(status, call, request):
+        if is_undecided(status):
+            return Later()
+        if not status.is_forgotten(change.now_ms):
+            raise id_conflict(status.call, call)
     note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
     if note is None:
         note = take_note(change, f"refusal:{request.id}")
@@ -174,6 +181,13 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     return Accepted(call.id, is_new=True)
 
 
+def _has_other_task(status: Status, call: TaskCall, request: Request) -> bool:
+    """Whether a caller has chosen the id of another task's job (rule J17). An edit was checked when its
+    caller sent it.
+    """
+    return request.is_named and not request.is_edit and is_of_other_task(status.call, call)
+
+
 def _check_room_for(change: Change, call: TaskCall, request: Request) -> None:
     """Raise TooManyKeys or StorageFull unless the partition takes this new job."""
     change.partition.check_room()
@@ -201,7 +215,7 @@ def _is_late_edit(status: Status, call: TaskCall, request: Request) -> bool:
     """Whether a stored debounced call comes after the job of a later call with its id has ended."""
     if not (call.is_debounced and request.is_stored):
         return False
-    if request.is_edit or not request.is_named:
+    if request.is_edit or not request.is_named or _has_other_task(status, call, request):
         return False
     return status.is_final and status.call.enqueued_ms > call.enqueued_ms
 
@@ -219,6 +233,8 @@ def _stands_for(change: Change, status: Status, call: TaskCall, request: Request
     """Whether the job that has a call's id stands for that call."""
     if not request.is_named:  # nobody else has this id
         return True
+    if _has_other_task(status, call, request):  # that job is forgotten, so its id is free
+        return False
     if call.is_debounced:
         is_over = status.is_final
     else:
@@ -237,11 +253,14 @@ def _found_by_id(change: Change, status: Status, call: TaskCall, request: Reques
     if request.watcher is not None:
         watch(change, status, request.watcher)
     is_same_call = status.call.enqueued_ms == call.enqueued_ms
+    accepted = Accepted(call.id)
+    if request.is_named and not call.is_debounced:
+        accepted = Accepted(call.id, mismatch=mismatch_of(status, call))
     may_come_again = request.is_stored and request.is_named
     if may_come_again and not is_same_call:  # the job may be forgotten by then, so a note has to answer
         change.partition.check_room()
-        _note(change, call, request, Accepted(call.id))
-    return Accepted(call.id)
+        _note(change, call, request, accepted)
+    return accepted
 
 
 def watch(change: Change, status: Status, watcher: Watcher) -> bool:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.backend_types import ABSENT, Put, Stored
 from millpond._jobs.call import Member, TaskCall, encode, is_id
+from millpond._jobs.identity import are_different_tasks, names_of
 from millpond._jobs.ids import beside_members, id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Accepted, Hold, Keep, Recall
 from millpond._jobs.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, status_in
@@ -83,6 +84,8 @@ class Record(Struct, frozen=True, omit_defaults=True):
     is_cancelled: bool = False
     guarded_ms: int = 0
     """When this record was last kept from expiring."""
+    aliases: tuple[str, ...] | None = None
+    """The aliases of `task`. None: the batch is empty, or an older version has written the record."""
 
     def has_same_jobs(self, other: Record) -> bool:
         return self.digest.removeprefix(GIVEN_UP) == other.digest.removeprefix(GIVEN_UP)
@@ -129,7 +132,7 @@ def plan(
     last = then
     if calls:
         last = calls[-1]
-        record = replace(record, task=calls[0].task, due_ms=calls[0].last_due_ms)
+        record = replace(record, task=calls[0].task, aliases=calls[0].aliases, due_ms=calls[0].last_due_ms)
     if last is not None:
         kept_ms = max(now_ms, last.last_due_ms) + max(last.keep_ms, DONE_MS_MIN)
         record = replace(record, lane=last.lane, kept_ms=kept_ms)
@@ -284,6 +287,7 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
 
     known = None if own.name else ABSENT  # a generated id cannot have a record yet
     record = await change_record(port, own, begun, known)
+    _check_same_task(record, own)
     sent = record.size if _is_closed(record) else record.sent
     earlier = [Enqueued(job, is_new=False) for job in await jobs_in(port, record, range(sent))]
     if _is_closed(record):
@@ -335,6 +339,7 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
     own = replace(part.record, is_relayed=True)
     port = jobs.port
     record = await change_record(port, own, replace)
+    _check_same_task(record, own)
     if _is_superseded(record, own):
         return [Enqueued(call.id, is_new=False) for call in part.calls]
     if record.token != own.token:  # the outbox takes over the batch of another call with the same name
@@ -372,6 +377,12 @@ def _is_superseded(record: Record, own: Record) -> bool:
 def _is_closed(record: Record) -> bool:
     """Whether no caller has to send further members."""
     return record.is_sent or record.is_relayed or record.is_cancelled
+
+
+def _check_same_task(record: Record, own: Record) -> None:
+    """Raise InvalidRequest if the id of the batch `own` belongs to another task (rule J17)."""
+    if are_different_tasks(names_of(record.task, record.aliases), names_of(own.task, own.aliases)):
+        raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
 
 
 def _check_resumable(record: Record, own: Record) -> None:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from millpond._jobs.backend_types import Found, Outgoing
 from millpond._jobs.call import NULL, TaskCall, check_name, encode, is_id
 from millpond._jobs.history import Entry, late_signal
+from millpond._jobs.identity import id_conflict, is_of_other_task, mismatch_of
 from millpond._jobs.owner.commands import (
     Accepted,
     Answer,
@@ -67,6 +68,22 @@ class Enqueued(NamedTuple):
 
     id: str
     is_new: bool
+
+
+class Mismatched(Enqueued):
+    """An existing job that will not do the call's work. It is a subclass since programs unpack `Enqueued`."""
+
+    task: str
+    mismatch: str
+
+
+def _enqueued(call: TaskCall, accepted: Accepted) -> Enqueued:
+    if not accepted.mismatch:
+        return Enqueued(accepted.job, accepted.is_new)
+    job = Mismatched(accepted.job, accepted.is_new)
+    job.task = call.task
+    job.mismatch = accepted.mismatch
+    return job
 
 
 class Jobs:
@@ -172,9 +189,11 @@ class Jobs:
         """
         known_jobs = await found_by_legacy(self.port, commands)  # by the position of their command
         commands = list(commands)
+        mismatches: dict[int, str] = {}
         for at, command in enumerate(commands):
             if at not in known_jobs:
-                if await self._is_plain_job(command):
+                if (plain := await self._plain_job_with_id(command)) is not None:
+                    mismatches[at] = mismatch_of(plain, command.call)
                     known_jobs[at] = command.job
             elif command.request.watcher is not None:
                 # The owner has to note which job stands for this member, so the command is sent after all.
@@ -186,31 +205,33 @@ class Jobs:
         for at, command in enumerate(commands):
             answer: Answer
             if at in known_jobs:
-                answer = Accepted(known_jobs[at])
+                answer = Accepted(known_jobs[at], mismatch=mismatches.get(at, ""))
             else:
                 answer = next(answers)
             assert isinstance(answer, Accepted), "any other answer is a refusal"
-            enqueued.append(Enqueued(answer.job, answer.is_new))
+            enqueued.append(_enqueued(command.call, answer))
             if answer.edit_ms and not command.request.is_stored:
                 await note_waiting_edit(self.port, command.call, answer)
         return enqueued
 
-    async def _is_plain_job(self, command: Enqueue) -> bool:
-        """Whether a chosen id is that of a plain job, which its owner does not know yet."""
+    async def _plain_job_with_id(self, command: Enqueue) -> Status | None:
+        """Return the plain job with a chosen id, which its owner does not know yet. Raises InvalidRequest."""
         call = command.call
         # A plain job has a generated id, so no other id is worth a search of the queues.
         may_be_generated = command.request.is_named and _GENERATED.fullmatch(call.id)
         if not may_be_generated or await self.read(call.id):
-            return False
+            return None
         try:
             view = await self.inspect(call.id)
         except (UnknownJob, Forbidden):
-            return False
+            return None
+        if is_of_other_task(view.status.call, call):
+            raise id_conflict(view.status.call, call)
         if call.is_debounced and view.status.is_plain:
             raise InvalidRequest(
                 reason=f"debounce= cannot replace job {call.id}, which was enqueued without id="
             )
-        return not call.is_debounced
+        return None if call.is_debounced else view.status
 
     # --- inspecting -------------------------------------------------------------------------------------
 

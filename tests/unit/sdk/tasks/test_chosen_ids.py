@@ -1,0 +1,144 @@
+"""An id never swallows the work of another task (rule J17)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from millpond.errors import InvalidRequest
+from millpond.tasks import App, TaskWarning, current
+from millpond.tasks.deferral import Deferred
+from millpond.tasks.outbox import Row, send_rows
+from millpond.tasks.task import Prepared, Task
+
+
+def body(order: int = 0, note: str = "") -> int:
+    return order
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("shop")
+
+
+@pytest.fixture
+def charge(app):
+    return app.task(name="charge", keep=60)(body)
+
+
+@pytest.fixture
+def ship(app):
+    return app.task(name="ship")(body)
+
+
+def relay(app, prepared):
+    """Return the errors of an outbox with this row."""
+    return list(app.session.call(partial(send_rows, app, [Row(1, bytes(prepared), 0)])).values())
+
+
+def through_outbox(app, bound, order):
+    for error in relay(app, bound.prepare(order)):
+        raise error
+
+
+PATHS = {
+    "enqueue": lambda _, bound, order: bound.enqueue(order),
+    "send": lambda app, bound, order: app.send(bound.prepare(order)),
+    "after commit": lambda app, bound, order: Deferred(app, [bound.prepare(order)], is_coming=False).send(),
+    "outbox": through_outbox,
+}
+on_every_path = pytest.mark.parametrize("send", PATHS.values(), ids=PATHS)
+
+
+@on_every_path
+@pytest.mark.parametrize("chosen", ["order-17", None])
+@pytest.mark.parametrize("debounce", [None, 5])
+def test_the_id_of_another_task_is_rejected(app, charge, ship, *, send, chosen, debounce):
+    job = charge.using(id=chosen).enqueue(17)
+    for _ in ("waiting", "done"):
+        with pytest.raises(InvalidRequest, match="belongs to a job of task charge, so ship was not"):
+            send(app, ship.using(id=job.id, debounce=debounce), 18)
+        assert job.result() == 17
+
+
+@on_every_path
+@pytest.mark.parametrize("chosen", ["order-17", None])
+def test_other_arguments_and_a_cancelled_job_warn(app, charge, send, chosen):
+    job = charge.using(id=chosen).enqueue(17)
+    bound = charge.using(id=job.id)
+    send(app, bound, 17)
+    with pytest.warns(TaskWarning, match="has other arguments"):
+        send(app, charge.using(id=charge.using(id=chosen and "order-18").enqueue(18).id), 19)
+    job.cancel()
+    with pytest.warns(TaskWarning, match="was cancelled"):
+        send(app, bound, 17)
+    assert job.info().state == "cancelled"
+
+
+async def test_the_warning_names_the_callers_line_and_the_job_is_returned(charge):
+    await charge.using(id="a").aenqueue(1)
+    with pytest.warns(TaskWarning) as caught:
+        job = await charge.using(id="a").aenqueue(2)
+    assert (caught[0].filename, job.is_new, await job.aresult()) == (__file__, False, 1)
+
+
+def test_a_continued_job_is_compared_with_its_start(app, ship):
+    middle = app.task(name="middle")(lambda: current().continue_as(ship.later(2)))
+    first = app.task(name="first")(lambda order: current().continue_as(middle.later()))
+    assert first.using(id="a").enqueue(1).result() == 2
+    assert not first.using(id="a").enqueue(1).is_new
+    with pytest.warns(TaskWarning, match="other arguments"):
+        first.using(id="a").enqueue(2)
+    for task in (middle, ship):
+        with pytest.raises(InvalidRequest, match="a job of task first"):
+            task.using(id="a").enqueue()
+
+
+@pytest.mark.parametrize("direction", [1, -1], ids=["deploy", "rollback"])
+def test_a_renamed_task_keeps_its_ids(app, charge, direction):
+    renamed = Task(app, body, {"name": "bill", "aliases": ["charge"]})
+    earlier, later = [charge, renamed][::direction]
+    for job in (earlier.using(id="a").enqueue(1), earlier.enqueue(1)):
+        assert not later.using(id=job.id).enqueue(1).is_new
+    earlier.using(id="all").enqueue_many([(1,)])
+    assert not later.using(id="all").enqueue_many([(1,)]).is_new
+
+
+@pytest.mark.parametrize("older", [0, 1], ids=["record", "caller"])
+def test_the_job_is_returned_if_an_older_version_left_the_aliases_unknown(app, charge, ship, older):
+    calls = [task.using(id="a").prepare(1) for task in (charge, ship)]
+    calls[older] = replace(calls[older], call=replace(calls[older].call, aliases=None))
+    assert [app.send(call).is_new for call in calls] == [True, False]
+
+
+def test_a_rejected_row_is_sent_once_the_id_is_free(millpond_tasks, app, charge, ship):
+    row = ship.using(id="a").prepare(2)
+    millpond_tasks.advance(1)
+    charge.using(id="a").enqueue(1).result()
+    assert relay(app, row)
+    millpond_tasks.advance(61)
+    assert not relay(app, row)
+    assert app.job("a").result() == 2
+
+
+def test_a_warning_that_is_an_error_keeps_no_row(app, charge, caplog):
+    charge.using(id="a").enqueue(1)
+    assert not relay(app, charge.using(id="a").prepare(2))
+    assert "has other arguments" in caplog.text
+
+
+def test_a_deferred_batch_cannot_take_the_id_of_another_task(app, charge, ship):
+    charge.using(id="all").enqueue_many([(1,)])
+    record, (call,), _ = ship.using(id="all")._planned([(1,)], None, "wait")
+    member = Prepared(app.name, call, batch=record)
+    assert "with jobs of charge" in str(*relay(app, member))
+    with pytest.raises(InvalidRequest, match="with jobs of charge"):
+        Deferred(app, [member], is_coming=False).send()
+
+
+def test_repeating_a_cancelled_batch_logs_a_warning(charge, caplog):
+    charge.using(id="all").enqueue_many([(1,)]).cancel()
+    charge.using(id="all").enqueue_many([(1,)])
+    assert "batch all exists and was cancelled" in caplog.text
