@@ -12,7 +12,8 @@ import pytest
 
 from millpond._tracing.current import RealEnvironment
 from millpond.errors import QueueFull
-from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
+from millpond.tasks import App, JobFailed, Progress, TaskAdmin, TaskWarning, current, list_apps
+from millpond.tasks.task import Task
 from millpond.tracing import Tracing, continuing
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
@@ -80,6 +81,27 @@ def test_each_key_has_its_own_rate(real):
     often.enqueue_many([("big",)] * 12).results(WAIT)
     real.until_state(later, "scheduled")
     assert later.cancel()
+
+
+@pytest.mark.parametrize("limits", [{}, {"limit": 2}, {"limit": (2, "{tenant}")}], ids=str)
+def test_a_new_rate_applies_to_the_jobs_that_already_wait(real, limits):
+    def mail(tenant: str) -> None: ...
+
+    before_the_deploy = Task(real.app, mail, limits)
+    jobs = [before_the_deploy.enqueue(tenant) for tenant in "ab"]
+    real.app.task(rate=1 / 3600, **limits)(mail)
+    plain = real.app.task(name="plain")(lambda: None).enqueue()
+    real.start()
+    plain.result(WAIT)
+    block_until(lambda: {job.info().state for job in jobs} == {"done", "scheduled"})
+
+
+@pytest.mark.parametrize("limits", [{"limit": 1}, {"rate": 1}, {"rate": (1, "{user}")}], ids=str)
+def test_another_queue_warns_that_it_defeats_a_limit(millpond_tasks, limits):
+    task = App("shop").task(name="book", **limits)(lambda user: user)
+    task.using(queue="default")
+    with pytest.warns(TaskWarning, match="counted per queue"):
+        task.using(queue="urgent")
 
 
 def test_of_many_callers_one_makes_the_unique_job(real):

@@ -38,6 +38,7 @@ from millpond_broker.core.queues.settings import (
     day_of,
     is_dead_letter_topic,
     queue_topic,
+    queues_of,
     settings_of,
 )
 from millpond_broker.metadata.proposer import Proposing
@@ -385,7 +386,7 @@ class Backlogs:
             return
         main = queue_topic(image, topic_id, "")
         if main is not None:
-            yield from main.queues.items()
+            yield from queues_of(image, main).items()
 
     # --- depth ----------------------------------------------------------------------------------------
 
@@ -427,7 +428,7 @@ class Backlogs:
         limited = {
             topic_id
             for topic_id, topic in image.topics.items()
-            if any(settings.depth for settings in topic.queues.values())
+            if any(settings.depth for settings in queues_of(image, topic).values())
         }
         if not limited:
             return limits_by_topic
@@ -443,7 +444,7 @@ class Backlogs:
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [
                 _DepthLimit(group, settings.depth, parts, partitions, settings.filter)
-                for group, settings in image.topics[main_id].queues.items()
+                for group, settings in queues_of(image, image.topics[main_id]).items()
                 if settings.depth is not None
             ]
             limits_by_topic |= dict.fromkeys(topic_ids, limits)

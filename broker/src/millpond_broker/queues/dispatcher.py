@@ -24,6 +24,7 @@ from typing import Final, NamedTuple, TypeVar
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
 from millpond.wire.ranges import Range
+from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import (
     DEFERRED_LEVEL,
@@ -395,6 +396,8 @@ class Dispatcher:
         if table.is_in_order and not self._ownership.may_take(table, subscription, now):
             return 0
         rate = rate or table.settings.rate or 0.0
+        if table.settings.rate and main_topic_of(self.group):  # a task's rate never lifts its queue's
+            rate = min(rate, table.settings.rate)
         if rate <= 0:
             self._bucket = None
             return subscription.credit

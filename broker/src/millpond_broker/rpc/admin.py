@@ -15,12 +15,13 @@ import grpc
 
 from millpond.v1 import admin_pb2
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import OF_SETTINGS
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import SetBalancing
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
-from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, shown_pairs
+from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, queues_of, shown_pairs
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
 from millpond_broker.rpc.gate import meter, sees, sees_cluster, sees_group, visible_metadata
@@ -199,7 +200,7 @@ class AdminService:
         image = visible_metadata(self._broker.metadata())
         return admin_pb2.ListQueuesResponse(
             queues=[
-                _queue_message(topic, group)
+                _queue_message(self._broker.metadata(), topic, group)
                 for topic in sorted(image.topics.values(), key=lambda topic: topic.name)
                 for group in topic.queues
                 if sees_group(group)
@@ -221,7 +222,8 @@ class AdminService:
             may_create=request.may_create,
             fallbacks=tuple(request.fallbacks),
         )
-        return admin_pb2.QueueResponse(queue=_queue_message(topic, request.group), version=version)
+        queue = _queue_message(self._broker.metadata(), topic, request.group)
+        return admin_pb2.QueueResponse(queue=queue, version=version)
 
     async def _delete_queue(self, request: admin_pb2.DeleteQueueRequest) -> admin_pb2.QueuesChanged:
         version = await self._broker.queues().registry.delete(request.topic, request.group)
@@ -235,9 +237,17 @@ class AdminService:
         return admin_pb2.QueuesChanged(version=version)
 
 
-def _queue_message(topic: TopicImage, group: str) -> admin_pb2.Queue:
+def _queue_message(image: MetadataImage, topic: TopicImage, group: str) -> admin_pb2.Queue:
     stored = topic.queues.get(group, DEFAULTS)  # the queue may have been deleted again
-    return admin_pb2.Queue(topic=topic.name, group=group, settings=_shown_settings(stored, topic.name, group))
+    shown = _shown_settings(stored, topic.name, group)
+    if (main := main_topic_of(group)) is not None:
+        # An inherited secret is shown only to callers who may see it in the main topic.
+        effective = queues_of(image, topic).get(group, DEFAULTS)
+        visible = {*shown.items(), *_shown_settings(effective, main, main).items()}
+        shown = dict(
+            pair for pair in _shown_settings(effective, topic.name, group).items() if pair in visible
+        )
+    return admin_pb2.Queue(topic=topic.name, group=group, settings=shown)
 
 
 def _shown_settings(

@@ -87,6 +87,8 @@ async def _put_off_jobs(client: Client, topic: str) -> dict[str, list[str]]:
     step = await client.admin.scan_queue(topic, topic, state="waiting", each=MESSAGES_EACH)
     ids: dict[str, list[str]] = {}
     for message in sorted(step.items, key=lambda each: each.attempts):
+        if message.record.topic.startswith(f"{topic}.task-"):  # a rate topic is sampled separately
+            continue
         with suppress(ValueError):  # the message is not a job
             job = msgspec.json.decode(message.record.value or b"", type=_Message)
             ids.setdefault(job.task, []).append(job.id)

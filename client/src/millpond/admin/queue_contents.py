@@ -3,6 +3,8 @@
 A queue's messages are spread over its *tiers*, which are the topic itself and its priority topics, and over
 the dead-letter topic of each tier. A redrive copies nothing: it reopens the dead letter in the dead-letter
 topic. So a record there can be in any state, and every search includes those topics.
+
+A queue of tasks also includes its rate topics, with their own tiers and dead letters (rule J18).
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.found_records import with_epoch
 from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
-from millpond._core.queue_topics import dead_letter, dead_letters, dead_letters_of, place_of, tiers
+from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin import queues as settings
 from millpond._transport.admin import single_messages
@@ -32,8 +34,10 @@ from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import Priority, companion
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
+from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.rate_topics import group_in, rate_topics_of
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.timestamps import milliseconds
 
@@ -148,6 +152,8 @@ class _FoundMessage(NamedTuple):
 class QueueContents(QueueAdmin):
     """Inspects, purges and redrives the messages of work queues."""
 
+    _includes_rate_topics = True
+
     async def describe_queue(
         self, topic: str, group: str, *, priority: Priority | None = None, timeout: Duration | None = None
     ) -> QueueDescription:
@@ -156,11 +162,14 @@ class QueueContents(QueueAdmin):
 
         The counts may be half a second old. With an order, messages behind a failed one count as `waiting`.
         """
-        only = None if priority is None else companion(topic, priority)
+        suffix = None if priority is None else companion("", priority)
         deadline = self._connection.deadline(timeout)
         queue = await self._require_queue(topic, group, deadline)
+        roots = await self._root_topics(topic, group, deadline)
         known = self._connection.view.topics
-        counted = [name for name in tiers(topic, known) if only in (None, name)]
+        counted = [
+            name for root in roots for name in tiers(root, known) if suffix in (None, name.removeprefix(root))
+        ]
         dead = dead_letters_of(counted, known)
         keys = self._partitions_of((*counted, *dead))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
@@ -188,7 +197,10 @@ class QueueContents(QueueAdmin):
                 pending = sum(answer.dead_here for key, answer in found.items() if key.topic not in dead)
                 counts["dead_max"] = pending + await self._count_stored_letters(counted, group, deadline)
             counts["dead"] = min(counts["dead"], counts["dead_max"])
-        members = _merge_workers(found.values())
+        # The same workers have other ids in the rate topics.
+        members = _merge_workers(
+            answer for key, answer in found.items() if group_in(key.topic, group) == group
+        )
         return QueueDescription(
             topic=topic,
             group=group,
@@ -222,14 +234,16 @@ class QueueContents(QueueAdmin):
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
         await self._require_queue(topic, group, deadline)
-        known = self._connection.view.topics
-        keys = self._partitions_of((*tiers(topic, known), *dead_letters(topic, known)))
+        names = await self._tiers_of(topic, group, deadline)
+        keys = self._partitions_of((*names, *dead_letters_of(names, self._connection.view.topics)))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         if members := _merge_workers(found.values()):
             some = ", ".join(f"{each.client_id or each.id} at {each.address}" for each in members[:NAMED_MAX])
             more = f" and {len(members) - NAMED_MAX} more" if len(members) > NAMED_MAX else ""
             raise GroupNotEmpty(group=group, members=f"{some}{more}")
-        await settings.delete_queue(self._connection, topic, group, deadline)
+        # The main topic comes last, so that an interrupted call can be repeated.
+        for root in reversed(await self._root_topics(topic, group, deadline)):
+            await settings.delete_queue(self._connection, root, group_in(root, group), deadline)
 
     async def peek(
         self,
@@ -278,6 +292,7 @@ class QueueContents(QueueAdmin):
         """
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
+        topic, group = await self._queue_with_key(topic, group, checked_key(key), deadline)
         return await single_messages.find(self._connection, topic, group, checked_key(key), deadline)
 
     async def cancel_message(
@@ -292,6 +307,7 @@ class QueueContents(QueueAdmin):
         """
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
+        topic, group = await self._queue_with_key(topic, group, checked_key(key), deadline)
         return await single_messages.cancel(
             self._connection, topic, group, checked_key(key), wait_s=checked_wait(wait), deadline=deadline
         )
@@ -323,6 +339,7 @@ class QueueContents(QueueAdmin):
         if key is not None:
             if (since, reason, limit, id) != (None, None, None, None):
                 raise InvalidConfig(key="key", reason="cannot be combined with since, reason, limit or id")
+            topic, group = await self._queue_with_key(topic, group, checked_key(key), wanted.deadline)
             return await single_messages.redrive(
                 self._connection, topic, group, checked_key(key), wanted.deadline, dry_run=dry_run
             )
@@ -361,7 +378,7 @@ class QueueContents(QueueAdmin):
         group = wanted.group
         deadline = wanted.deadline
         queue = await self._require_queue(topic, group, deadline)
-        keys = self._partitions_of(tiers(topic, self._connection.view.topics))
+        keys = self._partitions_of(await self._tiers_of(topic, group, deadline))
         if queue.settings.filter:
             await calls.wait_for_filter(self._connection, group, keys, deadline)
         starts = await self._start_offsets(keys, wanted)
@@ -448,6 +465,29 @@ class QueueContents(QueueAdmin):
                 return queue
         raise UnknownGroup(group=group)
 
+    async def _root_topics(self, topic: str, group: str, deadline: Deadline) -> list[str]:
+        """Return a queue's main topic, and then the rate topics whose groups the caller may see."""
+        if not (self._includes_rate_topics and group == topic and is_queue_of_app(topic)):
+            return [topic]
+        await catch_up(self._connection, deadline)  # a rate topic may be new
+        listed = await settings.list_queues(self._connection, deadline)
+        names = {queue.topic for queue in listed.queues if queue.group == queue.topic}
+        return [topic, *rate_topics_of(topic, names & self._connection.view.topics.keys())]
+
+    async def _tiers_of(self, topic: str, group: str, deadline: Deadline) -> list[str]:
+        roots = await self._root_topics(topic, group, deadline)
+        return [name for root in roots for name in tiers(root, self._connection.view.topics)]
+
+    async def _queue_with_key(
+        self, topic: str, group: str, key: bytes, deadline: Deadline
+    ) -> tuple[str, str]:
+        """Return the rate topic that has a message with this key, and its group; or else the given ones."""
+        _, *rate_topics = await self._root_topics(topic, group, deadline)
+        for name in rate_topics:
+            if await single_messages.find(self._connection, name, name, key, deadline) is not None:
+                return name, name
+        return topic, group
+
     def _partitions_of(self, topics: Iterable[str]) -> list[TopicPartition]:
         known = self._connection.view.topics
         return [
@@ -475,14 +515,15 @@ class QueueContents(QueueAdmin):
         `letters_only`: search only the dead-letter topics.
         """
         await self._require_queue(topic, wanted.group, wanted.deadline)
+        names = await self._tiers_of(topic, wanted.group, wanted.deadline)
         known = self._connection.view.topics
         found = []
         for state in states:
-            keys = [] if state == "dead" or letters_only else self._partitions_of(tiers(topic, known))
+            keys = [] if state == "dead" or letters_only else self._partitions_of(names)
             if wanted.id is not None:
                 keys = [key for key in keys if key == _parse_message_id(wanted.id)[0]]
             # The dead-letter topics are always searched: a redriven dead letter can be in any state.
-            letters = self._partitions_of(dead_letters(topic, known))
+            letters = self._partitions_of(dead_letters_of(names, known))
             starts = await self._start_offsets([*keys, *letters], wanted)
             for key, start in starts.items():
                 found.append(
@@ -538,7 +579,7 @@ class QueueContents(QueueAdmin):
         by_offset = {each.offset: each for each in page}
         for record in await self._read_records(key, list(by_offset), wanted.deadline):
             letter = dead_letter(record, self._connection.view.full_name(""))
-            if letter is None or letter.group != wanted.group:
+            if letter is None or letter.group != group_in(key.topic, wanted.group):
                 continue
             listed = by_offset[record.offset]
             if state == "dead":

@@ -18,7 +18,7 @@ from millpond._core.failure_kinds import kind_of_reason as kind_of_reason  # noq
 from millpond._core.found_records import with_epoch
 from millpond._core.matching import has_field as has_field  # noqa: PLC0414 - its public place
 from millpond._core.matching import has_text as has_text  # noqa: PLC0414 - its public place
-from millpond._core.queue_topics import dead_letter, dead_letters, place_of, tiers
+from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
 from millpond._core.retry import Deadline
 from millpond._core.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
 from millpond._core.scans import Scan as Scan  # noqa: PLC0414 - its public place
@@ -32,6 +32,7 @@ from millpond.consumer import Consumer
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.rate_topics import group_in
 from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
@@ -100,9 +101,9 @@ class ScanAdmin(QueueContents):
             # The first dead letter may have just created its topic.
             await catch_up(self._connection, wanted.deadline)
         await self._require_queue(topic, group, wanted.deadline)
-        known = self._connection.view.topics
-        letters = self._partitions_of(dead_letters(topic, known))
-        others = self._partitions_of(tiers(topic, known))
+        names = await self._tiers_of(topic, group, wanted.deadline)
+        letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
+        others = self._partitions_of(names)
 
         async def scan(part: str, cursor: Cursor | None) -> Scan[QueueMessage]:
             its = next(each for each in STATES if each == part)
@@ -114,7 +115,9 @@ class ScanAdmin(QueueContents):
                 raise foreign_cursor()
 
             async def read(key: TopicPartition, span: Span, count: int) -> tuple[list[QueueMessage], Span]:
-                reading = _Reading(group, key, its, key in letters, len(spans), wanted.deadline)
+                reading = _Reading(
+                    group_in(key.topic, group), key, its, key in letters, len(spans), wanted.deadline
+                )
                 return await self._read_queue(reading, span, count)
 
             pieces = await _of_each(spans, each, read)

@@ -34,6 +34,7 @@ from millpond.wire.errors import (
     UnknownGroup,
 )
 from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.rate_topics import rate_topics_of
 from millpond.wire.record import TopicPartition
 
 AT_ONCE: Final = 16
@@ -260,10 +261,11 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
     # --- which message is meant -------------------------------------------------------------------------
 
     async def _belongs_to_queue(self, name: str, topic: str, deadline: Deadline) -> bool:
-        """Whether `name` is `topic` itself, or one of its priority or dead-letter topics."""
+        """Whether `name` is `topic` itself, or one of its priority, rate or dead-letter topics."""
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
-        return name in (*tiers(topic, known), *dead_letters(topic, known))
+        roots = (topic, *rate_topics_of(topic, known))
+        return any(name in (*tiers(root, known), *dead_letters(root, known)) for root in roots)
 
     async def _trace_scheduled(self, topic: str, message_id: str | None, deadline: Deadline) -> MessageTrace:
         if message_id is None:
@@ -286,7 +288,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         """Return the newest message with this key. Raises InvalidRequest if there is none."""
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
-        names = tiers(topic, known)
+        names = [name for root in (topic, *rate_topics_of(topic, known)) for name in tiers(root, known)]
         own = [TopicPartition(name, known[name].partition_for(key)) for name in names]
         # If the key is not where it hashes to, its producer may have chosen the partition, or the topic has
         # grown since.

@@ -11,6 +11,7 @@ from millpond.cli.hints import here
 from millpond.cli.output import counted, say
 from millpond.errors import MillpondError
 from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.rate_topics import rate_topics_of
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -31,18 +32,22 @@ async def report(leftovers: AsyncIterator[str]) -> None:
 async def after_trim(
     client: Client, topic: str, before: int | datetime | Literal["end"]
 ) -> AsyncIterator[str]:
-    """Yield a line for each priority or dead-letter topic with such records, and for scheduled messages."""
+    """Yield a line for each related topic with such records, and for scheduled messages."""
     from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
 
     until = "end" if isinstance(before, int) else before  # an offset means nothing in another topic
     position = until.isoformat() if isinstance(until, datetime) else until
-    for name in related_topics(topic, client.connection.view.topics):
+    known = client.connection.view.topics
+    names = related_topics(topic, known)
+    for root in rate_topics_of(topic, known):
+        names += [root, *related_topics(root, known)]
+    for name in names:
         starts = await client.admin.list_offsets(name)
         ends = await client.admin.list_offsets(name, at=until)
         if (count := sum(ends.values()) - sum(starts.values())) > 0:
             what = counted(count, "dead letter" if name.endswith(DEAD_LETTERS) else "record")
             yield f"not trimmed: {what} in {name}; to delete: millpond topic trim {name} --before {position}"
-    if scheduled := await _scheduled(client, topic):
+    async for scheduled in _scheduled(client, topic):
         yield f"not trimmed: {scheduled}"
 
 
@@ -62,16 +67,15 @@ async def after_purge(
         if count := getattr(queue, state):
             command = f"millpond queue purge {topic} --group {shlex.quote(group)} --state {state}"
             yield f"not purged: {counted(count, f'{state} message')}; to discard: {command}"
-    if scheduled := await _scheduled(client, topic):
+    async for scheduled in _scheduled(client, topic):
         yield f"not purged: {scheduled}"
     if is_whole:
         command = f"millpond topic trim {topic} --before end"
         yield f"purged messages stay in the topic; to delete all its records for every group: {command}"
 
 
-async def _scheduled(client: Client, topic: str) -> str | None:
-    count = len(await client.admin.list_scheduled(topic, limit=SCHEDULED_MAX))
-    if not count:
-        return None
-    what = ("at least " if count == SCHEDULED_MAX else "") + counted(count, "scheduled message")
-    return f"{what}; to cancel for every group: millpond scheduled cancel {topic} --all"
+async def _scheduled(client: Client, topic: str) -> AsyncIterator[str]:
+    for name in (topic, *rate_topics_of(topic, client.connection.view.topics)):
+        if count := len(await client.admin.list_scheduled(name, limit=SCHEDULED_MAX)):
+            what = ("at least " if count == SCHEDULED_MAX else "") + counted(count, "scheduled message")
+            yield f"{what}; to cancel for every group: millpond scheduled cancel {name} --all"

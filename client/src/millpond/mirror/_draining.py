@@ -14,6 +14,7 @@ from millpond._transport.backup import standby as calls
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
 from millpond._transport.connection import Connection
+from millpond.admin._lanes import LaneAdmin
 from millpond.backup._copying import Copied, Silent
 from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
@@ -196,7 +197,7 @@ async def _look_at_queues(source: Client) -> tuple[list[tuple[str, str]], dict[s
 
     async def look(queue: Any) -> None:
         with suppress(UnknownTopic, UnknownGroup):
-            described = await source.admin.describe_queue(queue.topic, queue.group)
+            described = await LaneAdmin(source.connection).describe_queue(queue.topic, queue.group)
             if described.leased:
                 busy.append((queue.topic, queue.group))
             for member in described.members:
@@ -223,7 +224,7 @@ async def _busy_groups(source: Client) -> list[str]:
 async def _held_jobs(source: Client, topic: str, group: str) -> list[LeftJob]:
     found = []
     with suppress(UnknownTopic, UnknownGroup):
-        for message in await source.admin.peek(topic, group, state="leased", limit=LEFT_MAX):
+        for message in await LaneAdmin(source.connection).peek(topic, group, state="leased", limit=LEFT_MAX):
             name = message.id
             if is_queue_of_app(topic):
                 with suppress(ValueError, TypeError, LookupError):  # anybody can send anything to that topic

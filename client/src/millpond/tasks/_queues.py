@@ -28,12 +28,15 @@ class AppQueue:
 
 async def described_queue(client: Client, app: str, name: str, lanes: Sequence[str]) -> AppQueue:
     """Describe the queue with this name. `lanes` are those of the whole app."""
+    from millpond.admin._lanes import LaneAdmin  # noqa: PLC0415 - it loads gRPC
+
+    admin = LaneAdmin(client.connection)
     is_paused = False
     workers: dict[str, QueueWorker] = {}
     for lane in (lane for lane in lanes if queue_of(lane) == name):
         topic = prefix_of(app) + LANE + lane
         with suppress(UnknownTopic, UnknownGroup):  # no worker has ever come
-            queue = await client.admin.describe_queue(topic, topic)
+            queue = await admin.describe_queue(topic, topic)
             is_paused |= queue.paused and lane == name
             for member in queue.members:
                 process = member.process or member.id

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import Pause, TaskCall
+from millpond._jobs.call import Pause, TaskCall, key_of
 from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.status import Progress, Status
 from millpond.tasks._rules.attempts import (
@@ -35,6 +35,7 @@ from millpond.tasks.context import Current
 from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
+from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.trace_context import TraceContext
 
 RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[AttemptOutcome]]
@@ -52,6 +53,21 @@ def _take(lease: Lease, slot: KeyLimit) -> bool:
     if slot.rate is not None:
         return lease.take_token(slot.rate, slot.key, slot.slots)
     return slot.slots is None or lease.take_slot(slot.slots, slot.key)
+
+
+def _limit_with_rate(task: Task[Any, Any], call: TaskCall, rate: float) -> KeyLimit | None:
+    """Return the limit of a job whose task has a global rate. Raises InvalidArguments.
+
+    Brokers apply that rate to the task's rate topic. A job from before the rate is in the main topic, and
+    needs a token (rule J18). A message can wait for only one key, so all such jobs share the key of a bare
+    `limit`, which is stricter than a limit by key.
+    """
+    slot = task.slot_of(call)
+    if call.lane != call.queue:
+        return slot
+    first_name = (*task.info.aliases, task.name)[0]
+    key = key_of(task.info, "all", b"{}", first_name)
+    return KeyLimit(None if slot is None else slot.slots, key, min(max(rate, RATE_MIN), RATE_MAX))
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
@@ -128,7 +144,8 @@ async def attempt(
     try:
         if task is None:
             raise UnknownTask(task=call.task)
-        slot = task.slot_of(call)
+        rate = task.settings.info.rate
+        slot = task.slot_of(call) if rate is None else _limit_with_rate(task, call, rate)
     except (UnknownTask, InvalidArguments) as error:
         outcome = outcome_of_error("unfit", error)
     if slot is not None and not _take(lease, slot):

@@ -126,7 +126,9 @@ class JobScans:
 
     def __init__(self, client: Client, app: str, jobs: Jobs) -> None:
         self._client = client
-        self._admin = client.admin
+        from millpond.admin._lanes import LaneAdmin  # noqa: PLC0415 - it loads gRPC
+
+        self._admin = LaneAdmin(client.connection)
         self._prefix = prefix_of(app)
         self._jobs = jobs
         self._lanes: list[str] | None = None

@@ -18,6 +18,7 @@ from millpond._transport.retry import Answers, Retry
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
+from millpond.wire.rate_topics import group_in
 from millpond.wire.record import TopicPartition
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
@@ -219,7 +220,7 @@ async def begin(
 def queue_request_fields(connection: Connection, group: str, key: TopicPartition) -> dict[str, Any]:
     """Return the fields by which a request names a group's queue in a partition."""
     topic_id = connection.view.topics[key.topic].topic_id
-    return {"group": group, "topic_id": topic_id, "partition": key.partition}
+    return {"group": group_in(key.topic, group), "topic_id": topic_id, "partition": key.partition}
 
 
 async def ask_leaders(

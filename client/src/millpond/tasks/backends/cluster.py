@@ -31,6 +31,7 @@ from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
 from millpond._transport.admin.topics import create_companion
 from millpond._transport.producer.delivery import Delivery
 from millpond._transport.producer.fast_path import FastSend
+from millpond.admin._lanes import LaneAdmin
 from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
@@ -101,6 +102,7 @@ class ClusterPort(RealPort):
     ) -> None:
         self._client = client
         self._connection = client.connection
+        self._lane_admin = LaneAdmin(client.connection)
         self._timeout = timeout
         self._prefix = prefix_of(app)
         self._state = self._prefix + "state"
@@ -299,7 +301,7 @@ class ClusterPort(RealPort):
         return False
 
     async def find(self, lane: str, key: str) -> Found | None:
-        admin = self._client.admin
+        admin = self._lane_admin
         topic = self._topic(lane)
         with suppress(UnknownTopic):
             # Most messages were never scheduled, so the queue is asked first. A scheduled message may reach
@@ -320,7 +322,7 @@ class ClusterPort(RealPort):
         return None
 
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
-        admin = self._client.admin
+        admin = self._lane_admin
         topic = self._topic(lane)
         await self.find(lane, key)  # which waits for a scheduled message that is being produced
         answer = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
@@ -331,7 +333,7 @@ class ClusterPort(RealPort):
     async def purge(self, lane: str) -> int:
         with suppress(UnknownTopic, UnknownGroup):
             topic = self._topic(lane)
-            return await self._client.admin.purge(topic, topic, state="dead")
+            return await self._lane_admin.purge(topic, topic, state="dead")
         return 0
 
     async def lanes(self) -> list[str]:
@@ -341,7 +343,7 @@ class ClusterPort(RealPort):
         return [lane for lane in lanes if lane is not None]
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
-        admin = self._client.admin
+        admin = self._lane_admin
         topic = self._topic(lane)
         assert place != "settled", "a queue does not list these"
         with suppress(UnknownTopic, UnknownGroup):
@@ -358,7 +360,7 @@ class ClusterPort(RealPort):
         topic = self._topic(lane)
         step = Scan[QueueMessage]([], lambda _: None)
         with suppress(UnknownTopic, UnknownGroup):
-            step = await self._client.admin.scan_queue(
+            step = await self._lane_admin.scan_queue(
                 topic, topic, state=place, after=cursor, each=PAGE_MESSAGES
             )
         records = {message.record.key: message.record for message in step.items}
@@ -382,7 +384,7 @@ class ClusterPort(RealPort):
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):
             topic = self._topic(lane)
-            queue = await self._client.admin.describe_queue(topic, topic)
+            queue = await self._lane_admin.describe_queue(topic, topic)
             return {
                 "ready": queue.ready,
                 "leased": queue.leased,
@@ -400,7 +402,7 @@ class ClusterPort(RealPort):
             raise OperationTimeout(what="counting its jobs", timeout=seconds) from None
 
     async def _queue_conditions(self, lane: str, key: str) -> QueueConditions:
-        admin = self._client.admin
+        admin = self._lane_admin
         topic = self._topic(lane)
         connection = self._client.connection
         try:
