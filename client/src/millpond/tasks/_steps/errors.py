@@ -9,17 +9,19 @@ Making the exception again is called *reviving* it. That neither imports a modul
 
 `call` stores exceptions, and `results` revives them.
 
-If the class's module is not imported, the copy has the nearest base class. The job stops if the body then
-takes another path.
+A class is found by its name and the names of all its bases. If several classes match, one of them stands in,
+and if its module is not imported, the nearest base class does. The job stops if the body then takes another
+path.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import is_dataclass
 from types import GetSetDescriptorType, MemberDescriptorType
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
@@ -29,7 +31,8 @@ from millpond._jobs.call import NULL, encode
 from millpond._jobs.history import Raised
 from millpond.tasks._raised import described, leaves_of
 from millpond.tasks._steps.placeholders import Refuse, placeholder
-from millpond.tasks._values.classes import ClassMissing, Unstorable, class_named
+from millpond.tasks._values.annotations import converter_of
+from millpond.tasks._values.classes import ClassMissing, Unstorable, class_named, type_name
 from millpond.tasks._values.restoring import restored_value
 from millpond.tasks._values.shape import decode_shape
 from millpond.tasks._values.storing import lost_value, stored_value
@@ -65,6 +68,8 @@ class _Part(Struct, frozen=True, omit_defaults=True):
     """For a part that is an exception itself."""
     text: str | None = None
     """For a lost value: what `str` gave, if that is short."""
+    typed: tuple[str, Raw, Raw] | None = None
+    """The class, JSON and shape of a dataclass that only Pydantic can read. Legacy SDKs treat it as lost."""
 
 
 class _Parts(Struct, frozen=True, omit_defaults=True):
@@ -95,7 +100,7 @@ def stored_error(error: BaseException, depth: int = 0) -> Raised:
         name,
         message,
         "" if depth else trace,
-        tuple((kind.__module__, kind.__qualname__) for kind in type(error).__mro__),
+        _names_of(type(error)),
         members=tuple(stored_error(member, max(1, depth)) for member in _members_of(error)),
         parts=Raw(encode(_parts_of(error, message, depth))),
     )
@@ -176,7 +181,14 @@ def _part_of(value: object, depth: int) -> _Part:
         text = _text_of(value)
         is_short = text is not None and len(text) <= FIELD_CHARACTERS_MAX
         shape = Raw(encode(lost_value(value, str(error))))
-        return _Part(Raw(encode(_small_fields_of(value))), shape, text=text if is_short else None)
+        lost = _Part(Raw(encode(_small_fields_of(value))), shape, text=text if is_short else None)
+    if is_dataclass(value):  # such as the partial response in the error of a model's stream
+        with suppress(Unstorable, TypeError):
+            name = type_name(type(value), must_be_found=True)
+            part = replace(lost, typed=(name, *stored_value(value, converter_of(type(value)))))
+            if len(encode(part)) <= PART_BYTES_MAX:
+                return part
+    return lost
 
 
 def _small_fields_of(value: object) -> dict[str, object]:
@@ -207,7 +219,9 @@ def what_is_not_kept(raised: Raised) -> str:
         return "cannot make that exception again"
     parts = _decode_parts(raised.parts) or _Parts()
     named = {f"args[{index}]": part for index, part in enumerate(parts.args)} | parts.attributes
-    shapes = {name: decode_shape(part.shape) for name, part in named.items() if name != _CAUSE}
+    shapes = {
+        name: decode_shape(part.shape) for name, part in named.items() if name != _CAUSE and not part.typed
+    }
     lost = [f"`{name.lstrip('_')}`" for name, shape in shapes.items() if shape is not None and shape.lost]
     if not lost:
         return ""
@@ -265,7 +279,7 @@ def _revived(raised: Raised, what: str, refuse: Refuse) -> Exception:
     if raised.members:
         args = [args[0], [_revived(member, what, refuse) for member in raised.members]]
 
-    kind = _class_of(raised)
+    kind = _classes_of(raised)[0]
     if _is_validation_error(kind):
         return _validation_error(kind, *args)
     error = _instance_of(kind, args, attributes)
@@ -295,6 +309,10 @@ def _instance_of(kind: type[Exception], args: list[Any], attributes: dict[str, A
 
 def _value_of(part: _Part, what: str, refuse: Refuse) -> Any:
     """Return the value of a stored part, or a placeholder if it is lost or cannot be made."""
+    if part.typed is not None:
+        name, value, typed_shape = part.typed
+        with suppress(Exception):  # its validators may raise anything, and it then counts as lost
+            return restored_value(value, decode_shape(typed_shape), converter_of(class_named(name)))
     shape = decode_shape(part.shape)
     if shape is not None and shape.lost:
         fields = json.decode(part.value)
@@ -316,24 +334,57 @@ def _subclasses(base: type[Exception] = Exception) -> Iterator[type[Exception]]:
             yield from _subclasses(subclass)
 
 
-def lacks_class(raised: Raised) -> bool:
-    """Whether a stored exception is revived as one of its base classes."""
-    return bool(raised.classes) and raised.classes[0][0] not in sys.modules
+class Doubt(NamedTuple):
+    """Why a revived exception may have the wrong class. `reason` starts with the name of the stored class."""
+
+    reason: str
+    advice: str
 
 
-def _class_of(raised: Raised) -> type[Exception]:
-    """Return the class of a stored exception. If its module is not imported, the nearest base class stands
-    for it, since the body cannot name the class either. Raises ClassMissing.
+def doubt_about_class(raised: Raised) -> Doubt | None:
+    """Return a doubt if a revived exception or one of its members may have the wrong class."""
+    module, name = raised.classes[0]
+    if module not in sys.modules:
+        return Doubt(
+            f"{module}.{name}, and that module is not imported",
+            "Keep the class importable under its old name, and import it, until such jobs have ended",
+        )
+    kind, *others = _classes_of(raised)
+    may_be_base = (module, name) in raised.classes[1:] and _names_of(kind) != raised.classes
+    if others or may_be_base:
+        return Doubt(
+            f"{module}.{name}, and several classes have that name",
+            "Catch a base class, or catch the exception in the step's function",
+        )
+    return next(filter(None, map(doubt_about_class, raised.members)), None)
+
+
+def _names_of(kind: type) -> tuple[tuple[str, str], ...]:
+    return tuple((base.__module__, base.__qualname__) for base in kind.__mro__)
+
+
+def _classes_of(raised: Raised) -> list[type[Exception]]:
+    """Return the classes that match a stored exception best, the most likely first. If its module is not
+    imported, the nearest base class stands for it, since the body cannot name the class either. Raises
+    ClassMissing.
     """
     module, name = next((module, name) for module, name in raised.classes if module in sys.modules)
+    named: list[type[Exception]] = []
+    others: Iterable[type[Exception]] = _subclasses()  # a function or a factory may have defined the class
     with suppress(ClassMissing):
         kind = class_named(f"{module}:{name}")
         if issubclass(kind, Exception):
-            return kind
-    for kind in _subclasses():  # a class that is defined in a function is not found by its name
-        if (kind.__module__, kind.__qualname__) == (module, name):
-            return kind
-    raise ClassMissing(f"there is no class {module}.{name}")
+            named.append(kind)
+            if _names_of(kind) == raised.classes:  # the usual case needs no search through all classes
+                others = () if module == "builtins" else type.__subclasses__(kind.__bases__[0])
+    named += (kind for kind in others if kind.__qualname__ == name and kind.__module__ == module)
+    if not named:
+        raise ClassMissing(f"there is no class {module}.{name}")
+    # A deploy may have added or removed a base class.
+    differences = {kind: len(set(_names_of(kind)) ^ set(raised.classes)) for kind in named}
+    fewest = min(differences.values())
+    nearest = [kind for kind, count in differences.items() if count == fewest]
+    return [kind for kind in nearest if _names_of(kind) == raised.classes] or nearest
 
 
 def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> Exception:

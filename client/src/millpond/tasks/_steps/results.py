@@ -20,7 +20,7 @@ from millpond._jobs.history import Entry
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
-from millpond.tasks._steps.errors import lacks_class, revived, stored_error
+from millpond.tasks._steps.errors import doubt_about_class, revived, stored_error
 from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._values.annotations import converter_of
@@ -41,8 +41,8 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
     stepper = call.stepper
     if error is None:
         error = _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
-        if entry.turn and lacks_class(raised):
-            stepper.stand_ins.append(entry)
+        if entry.turn and (doubt := doubt_about_class(raised)):
+            stepper.stand_ins.append((entry, doubt))
     if entry.kind == "jobs" and not isinstance(error, JobCancelled):
         # The timeout of children stays over, however often the job is attempted.
         stepper.failures.fails_at_once(error)

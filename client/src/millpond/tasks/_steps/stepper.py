@@ -28,6 +28,7 @@ from millpond.tasks._rules.running_steps import running_key
 from millpond.tasks._steps import paths
 from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.emitting import Emitter
+from millpond.tasks._steps.errors import Doubt
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
 from millpond.tasks._steps.undoing import Undoing, Unwinding
@@ -159,8 +160,10 @@ class Stepper:
         """
         self.unrepeated: dict[int, Entry] = {}
         """The stored expiries of timeouts that this pass has not repeated, by their numbers."""
-        self.stand_ins: list[Entry] = []
-        """The stored failures that the body has got as a base class, since their own class is not there."""
+        self.stand_ins: list[tuple[Entry, Doubt]] = []
+        """The stored failures that the body has got with a class that may not be their own, and why."""
+        self.agent_runs: dict[str, Any] = {}
+        """The `_agents.runs.Runs` of each agent, by its name."""
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
@@ -365,14 +368,12 @@ class Stepper:
     def _stop_for_other_class(self) -> Stop | None:
         """Return a stop if the body has left the stored path after an exception of another class."""
         while self.stand_ins:
-            failure = self.stand_ins.pop()
+            failure, doubt = self.stand_ins.pop()
             left = paths.left_call(self.rules.history, self.rules.called, failure)
-            if left is not None and failure.error is not None:
-                module, name = failure.error.classes[0]
+            if left is not None:
                 reason = (
-                    f"its step {failure.name!r} has raised {module}.{name}, and that module is not imported. "
-                    f"With a base class in its place, the body no longer goes on to {left!r}. "
-                    "Keep the class importable under its old name, and import it, until such jobs have ended"
+                    f"its step {failure.name!r} has raised {doubt.reason}. With another class in its place, "
+                    f"the body no longer goes on to {left!r}. {doubt.advice}"
                 )
                 return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
         return None
