@@ -3,17 +3,16 @@
 A stored outcome belongs to its step's name, so each name must be the same in every pass. It is made of the
 agent's run, of the tool call if there is one, and of the operation. Equal names are numbered in their order.
 
-This module uses only the public API of millpond, and of Pydantic AI.
+This module uses only the public API of Pydantic AI. `tasks._agents` has the replay rules.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Final, get_args
 
@@ -29,32 +28,56 @@ from pydantic_ai.durable_exec import (
     ExternalEventError,
     ExternalEventWaiter,
     JournalCallableOperationBackend,
+    ModelRequestId,
     RoleBasedOperationConfig,
+    ToolsetCallToolId,
     record_durable_unit,
     replay_scope,
 )
+from pydantic_ai.exceptions import UnexpectedModelBehavior, UsageLimitExceeded
 from pydantic_ai.messages import (
     AgentStreamEvent,
+    ModelResponse,
     PartDeltaEvent,
     PartStartEvent,
     TextPart,
     TextPartDelta,
     ToolCallPart,
+    UserPromptPart,
 )
-from pydantic_ai.models import Model
+from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import AgentDepsT
 
 from millpond import Duration
 from millpond.errors import InvalidRequest
 from millpond.tasks import SignalTimeout, Suspended, current
+from millpond.tasks._agents.names import digest_of, shortened
+from millpond.tasks._agents.paths import Position, check_path
+from millpond.tasks._agents.prompts import digests_of
+from millpond.tasks._agents.runs import prevent_futile_retries, start_run
+from millpond.tasks._agents.tools import ToolCall, call_tool
 
 __all__ = ["MillpondDurability"]
 
-_PREFIX_CHARACTERS_MAX: Final = 110
-"""A step's name has 120 characters, and its number needs the rest."""
 
-_scope: Final[ContextVar[str | None]] = ContextVar("millpond_agent_scope", default=None)
-"""Begins the names of steps: the agent's run, and the tool call. None in a run that is not durable."""
+@dataclass
+class _Run:
+    name: str
+    call_ids: set[str] = field(default_factory=set)
+    last_request: str | None = None
+    """The step of its latest model request."""
+
+
+@dataclass(frozen=True)
+class _Scope:
+    run: _Run
+    name: str
+    """Begins the names of steps: the agent's run, and the tool call."""
+    tool_call: ToolCall | None = None
+
+
+_scope: Final[ContextVar[_Scope | None]] = ContextVar("millpond_agent_scope", default=None)
+"""None in a run that is not durable."""
 
 
 class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
@@ -122,8 +145,25 @@ class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
         if not self.in_durable_context:
             with _within(None):
                 return await super().wrap_run(ctx, handler=handler)
-        with _within(_numbered(self.name)), current().as_one_branch(), replay_scope():
-            return await super().wrap_run(ctx, handler=handler)
+        job = current()
+        parts = (part for message in ctx.messages for part in message.parts)
+        earlier = [part.content for part in parts if isinstance(part, UserPromptPart)]
+        with job.as_one_branch(), replay_scope():
+            run = _Run(await start_run(job, self.name, digests_of(ctx.prompt, earlier, ctx.deps)))
+            try:
+                with _within(_Scope(run, run.name)):
+                    return await super().wrap_run(ctx, handler=handler)
+            except (UnexpectedModelBehavior, UsageLimitExceeded) as error:
+                if run.last_request is not None:
+                    prevent_futile_retries(job, error, run.last_request)
+                raise
+
+    async def after_model_request(
+        self, ctx: RunContext[AgentDepsT], *, request_context: ModelRequestContext, response: ModelResponse
+    ) -> ModelResponse:
+        if scope := _scope.get():
+            scope.run.call_ids.update(call.tool_call_id for call in response.tool_calls)
+        return await super().after_model_request(ctx, request_context=request_context, response=response)
 
     async def wrap_tool_validate(
         self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any
@@ -132,7 +172,7 @@ class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
             return await super().wrap_tool_validate(ctx, call=call, **rest)
 
     async def wrap_tool_execute(self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any) -> Any:
-        with _within_call(call):
+        with _within_call(call, _described(ctx, call, rest["args"])):
             return await super().wrap_tool_execute(ctx, call=call, **rest)
 
     async def handle_deferred_tool_calls(
@@ -175,14 +215,24 @@ class _Steps(JournalCallableOperationBackend[None]):
         is_for_no_handler = isinstance(operation_id, EventStreamHandlerId) and not self._stores_events
         if is_for_no_handler:
             return await body()
+        scope = _scope.get()
         has_run = False
 
         async def run() -> object:
             nonlocal has_run
             has_run = True
+            if scope and isinstance(operation_id, ModelRequestId | ToolsetCallToolId):
+                sibling_ids = scope.tool_call.sibling_ids if scope.tool_call else ()
+                await check_path(current(), Position(scope.run.name, scope.run.call_ids, sibling_ids))
             return await body()
 
-        result = await current().astep(_step_name(name.removeprefix(f"{self._agent}__")), run)
+        step = _step_name(name.removeprefix(f"{self._agent}__"))
+        if scope and isinstance(operation_id, ModelRequestId):
+            scope.run.last_request = step
+        if scope and scope.tool_call and isinstance(operation_id, ToolsetCallToolId):
+            result = await call_tool(current(), step, scope.tool_call, run)
+        else:
+            result = await current().astep(step, run)
         record_durable_unit(executed=has_run)  # so that a later pass repeats no span or metric
         return result
 
@@ -196,7 +246,7 @@ class _Signals(ExternalEventWaiter):
         job = current()
 
         async def asking() -> list[Any]:
-            token = f"answer {_digest_of(job.step_id)}"
+            token = f"answer {digest_of(job.step_id)}"
             return [token, await ask(token)]
 
         signal, answer = await job.astep(_step_name(f"ask {name}"), asking)
@@ -231,7 +281,7 @@ def _emitting_before(handler: EventStreamHandler[Any] | None) -> EventStreamHand
 
 
 @contextmanager
-def _within(scope: str | None) -> Iterator[None]:
+def _within(scope: _Scope | None) -> Iterator[None]:
     token = _scope.set(scope)
     try:
         yield
@@ -240,15 +290,24 @@ def _within(scope: str | None) -> Iterator[None]:
 
 
 @contextmanager
-def _within_call(call: ToolCallPart) -> Iterator[None]:
+def _within_call(call: ToolCallPart, described: ToolCall | None = None) -> Iterator[None]:
     """Name steps after a tool call, since calls that run side by side may begin in another order later."""
     scope = _scope.get()
-    with _within(scope and f"{scope} {call.tool_call_id}"):
+    with _within(scope and _Scope(scope.run, f"{scope.name} {call.tool_call_id}", described)):
         yield
 
 
+def _described(ctx: RunContext[Any], call: ToolCallPart, arguments: Mapping[str, object]) -> ToolCall:
+    responses = (message for message in reversed(ctx.messages) if isinstance(message, ModelResponse))
+    calls = next((response.tool_calls for response in responses), [])
+    tools = (ctx.tool_manager.tools if ctx.tool_manager else None) or {}
+    sibling_ids = {other.tool_call_id for other in calls if other.tool_name in tools} - {call.tool_call_id}
+    return ToolCall(call.tool_name, {"ctx.deps": ctx.deps, **arguments}, sibling_ids)
+
+
 def _step_name(operation: str) -> str:
-    return _numbered(f"{_scope.get() or 'agent'}: {operation}")
+    scope = _scope.get()
+    return _numbered(f"{scope.name if scope else 'agent'}: {operation}")
 
 
 async def _step_id() -> str:
@@ -258,19 +317,12 @@ async def _step_id() -> str:
 
 def _signal_of(call: ToolCallPart, round_id: str) -> str:
     """Name an approval after its call, so that a late or repeated answer counts for no other."""
-    digest = _digest_of(json.dumps([round_id, call.tool_call_id, call.args], sort_keys=True))
+    digest = digest_of(json.dumps([round_id, call.tool_call_id, call.args], sort_keys=True))
     return _numbered(f"approve {call.tool_name} {digest}")
 
 
-def _digest_of(text: str) -> str:
-    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
-
-
 def _numbered(name: str) -> str:
-    if len(name) > _PREFIX_CHARACTERS_MAX or not name.isprintable():  # the model chooses the ids of its calls
-        ending = "".join(filter(str.isprintable, name))[-(_PREFIX_CHARACTERS_MAX - 20) :]
-        name = f"{_digest_of(name)} …{ending}"
-    return current().numbered(name)
+    return current().numbered(shortened(name))
 
 
 def _has_requests(output_type: Any) -> bool:

@@ -49,9 +49,26 @@ class RunningStep:
         return self.has_seen_cancelled
 
 
+class BranchBlock:
+    """One block of `current().as_one_branch()`."""
+
+    __slots__ = ("is_open", "outer")
+
+    def __init__(self, outer: BranchBlock | None) -> None:
+        self.outer = outer
+        self.is_open = True
+
+    def hides_failures(self) -> bool:
+        """Whether the caller is outside this block, and no exception can have left the block yet."""
+        block = running_branch.get()
+        while block is not None and block is not self:
+            block = block.outer
+        return self.is_open and block is None
+
+
 running_job: Final[ContextVar[Any]] = ContextVar("millpond_job", default=None)
 """The `Current` of the job whose code runs."""
-running_branch: Final[ContextVar[object]] = ContextVar("millpond_branch", default=None)
+running_branch: Final[ContextVar[BranchBlock | None]] = ContextVar("millpond_branch", default=None)
 """Stands for the block of `current().as_one_branch()` that this context is in, if any."""
 running_step: Final[ContextVar[RunningStep | None]] = ContextVar("millpond_step", default=None)
 """The step whose function runs in this context, if any."""

@@ -290,6 +290,9 @@ def _after_steps(job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
         kind = outcome.kind
         if outcome.exception is not None and steps.failures.is_final(outcome.exception):
             kind = "fail"  # another attempt would get the same stored failure
+            if advice := steps.failures.advice_for(outcome.exception):
+                name, message, trace = outcome.error
+                outcome = outcome._replace(error=(name, f"{message}. {advice}", trace))
         runs_again = kind == "done" and steps.environment.runs_again and steps.rules.has_taken_message
         return outcome._replace(kind=kind, has_steps=True, entries=steps.rest(), runs_again=runs_again)
     if stop.error is None:

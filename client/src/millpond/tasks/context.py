@@ -26,7 +26,7 @@ from millpond._jobs.history import Kind
 from millpond._jobs.owner.commands import Delivery
 from millpond._jobs.sizes import ADVICE, too_large
 from millpond._jobs.status import Progress, time_of
-from millpond.tasks._raised import Snooze, Suspended, running_branch, running_job, running_step
+from millpond.tasks._raised import BranchBlock, Snooze, Suspended, running_branch, running_job, running_step
 from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.describing import member_ids
 from millpond.tasks._rules.passes import Admission
@@ -381,11 +381,16 @@ class Current(StepCalls):
     def as_one_branch(self) -> Iterator[None]:
         """Surround a library whose asyncio tasks work only for each other. While one of them is in a wait of
         this job, the others do not count as busy. So the job frees its worker at once.
+
+        Until the block ends, steps outside it do not prevent the retry of a step that has failed inside it.
+        So code outside the block must not react to such a failure earlier.
         """
-        token = running_branch.set(object())
+        block = BranchBlock(running_branch.get())
+        token = running_branch.set(block)
         try:
             yield
         finally:
+            block.is_open = False
             running_branch.reset(token)
 
     # --- waits ------------------------------------------------------------------------------------------

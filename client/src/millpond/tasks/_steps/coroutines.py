@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 from millpond._background import Tasks
 from millpond._jobs.history import Cancellation, Entry
-from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._raised import RunningStep, running_branch, running_step
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Overtaken
 from millpond.tasks._steps import branches
@@ -38,6 +38,8 @@ THREADS_PER_JOB: Final = 32
 """How many plain functions of one job `astep` runs at once."""
 CANCEL_SLACK_SECONDS: Final = 10.0
 """A later pass waits for a stored cancellation twice as long as the first pass did, and this much more."""
+LIBRARY_SPREAD_FACTOR: Final = 5
+"""A failure gets this many times as long to cancel a call in `as_one_branch`, through a library's tasks."""
 POLL_SECONDS: Final = 0.05
 
 StepHook = Callable[[], AbstractContextManager[object]]
@@ -142,7 +144,7 @@ class TaskBranch:
                 if self._cancellation is None:
                     await ended
                 else:
-                    with _shield_of_anyio():
+                    with shield_of_anyio():
                         await ended
             except asyncio.CancelledError as cancellation:
                 if is_rule and self._cancellation and self._stepper.is_given_up:  # the program is ending
@@ -221,7 +223,8 @@ class TaskBranch:
     # --- failures ---------------------------------------------------------------------------------------
 
     async def let_failures_spread(self) -> None:
-        await let_others_run()
+        for _ in range(1 if running_branch.get() is None else LIBRARY_SPREAD_FACTOR):
+            await let_others_run()
 
     def unseen_errors(self, _code: object, failed: list[object]) -> Iterable[BaseException]:
         tasks = [branch for branch in failed if isinstance(branch, asyncio.Task)]
@@ -332,7 +335,7 @@ def _end(ended: asyncio.Future[None], _future: object) -> None:
         ended.set_result(None)
 
 
-def _shield_of_anyio() -> AbstractContextManager[object]:
+def shield_of_anyio() -> AbstractContextManager[object]:
     """Return a shield against anyio's cancel scopes, if the program uses anyio. A cancelled scope would
     otherwise cancel its task again in every turn of the loop.
     """

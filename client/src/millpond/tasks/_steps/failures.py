@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from millpond._jobs.history import Entry, final_of
 from millpond._runner.variables import free_variables
-from millpond.tasks._raised import leaves_of
+from millpond.tasks._raised import BranchBlock, leaves_of, running_branch
 from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps.errors import what_is_not_kept
 
@@ -49,6 +49,7 @@ class _Raised(NamedTuple):
     code: object
     item: object
     """The item of a pool in which it was raised, if any."""
+    block: BranchBlock | None
 
 
 class _InThread(threading.local):
@@ -75,12 +76,14 @@ class Failures:
         self._lock = threading.Lock()
         self._held: dict[str, _Raised] = {}
         """By the name of the step."""
-        self._cancellations: dict[str, Entry] = {}
+        self._cancellations: dict[str, tuple[Entry, BranchBlock | None]] = {}
         """The calls that the body has cancelled, while that is not final. Until then, a cancellation is
         stored only for a function that has no other outcome.
         """
         self._final: list[BaseException] = []
         """The exceptions that another attempt would get too."""
+        self._advice: dict[int, str] = {}
+        """By the id of such an exception: what to do instead of a retry."""
 
     @property
     def has_open(self) -> bool:
@@ -97,7 +100,8 @@ class Failures:
             if entry.state == "held":
                 is_in_pool = self._is_in_pool(branch)
                 item = self._in_thread.item
-                self._held[entry.name] = _Raised(error, entry.turn, branch, is_in_pool, code, item)
+                block = running_branch.get()
+                self._held[entry.name] = _Raised(error, entry.turn, branch, is_in_pool, code, item, block)
             else:
                 self._final.append(error)
 
@@ -142,7 +146,7 @@ class Failures:
     def note_cancellation(self, entry: Entry) -> None:
         """Note that the body has cancelled a call."""
         with self._lock:
-            self._cancellations[entry.name] = entry
+            self._cancellations[entry.name] = entry, running_branch.get()
 
     def errors(self) -> list[BaseException]:
         """Return all exceptions that the body has got."""
@@ -150,11 +154,15 @@ class Failures:
             return [*(raised.error for raised in self._held.values()), *self._final]
 
     def held_names(self) -> list[str]:
-        return list(self._held)
+        """Return the steps whose held failures the calling branch may have seen."""
+        if not self._held:
+            return []
+        held = list(self._held.items())
+        return [name for name, raised in held if _is_visible(raised.block)]
 
     def bind(self, names: Iterable[str], find_unseen: FindUnseen) -> None:
         """Make the failures of these steps final, except those that no code has got. All cancellations become
-        final too.
+        final too, unless their block of `as_one_branch` still hides them.
         """
         with self._lock:
             held = {name: self._held[name] for name in names if name in self._held}
@@ -164,7 +172,8 @@ class Failures:
             final = {name for name, raised in held.items() if id(leaves_of(raised.error)[0]) not in unseen}
             # An earlier failure may have caused a cancellation. A later pass can repeat the cancellation only
             # if it repeats that failure too.
-            latest = max((entry.turn for entry in self._cancellations.values()), default=0)
+            cancelled = [entry for entry, block in self._cancellations.values() if _is_visible(block)]
+            latest = max((entry.turn for entry in cancelled), default=0)
             final |= {name for name, raised in self._held.items() if raised.turn < latest}
 
             caught = [self._held.pop(name).error for name in final]
@@ -172,9 +181,9 @@ class Failures:
             for name in final:
                 self._warn_of_losses(name)
             self._rules.bind(sorted(final))
-            for entry in self._cancellations.values():
+            for entry in cancelled:
                 self._rules.add(final_of(entry))
-            self._cancellations.clear()
+                del self._cancellations[entry.name]
         if caught:
             free_variables(*caught)
 
@@ -199,10 +208,19 @@ class Failures:
         final = {id(leaf) for leaf in _leaves(self._final)}
         return all(id(leaf) in final for leaf in leaves_of(error))
 
-    def fails_at_once(self, error: BaseException) -> None:
+    def fails_at_once(self, error: BaseException, advice: str = "") -> None:
         """Note that another attempt would get this exception too, although a retry by hand may not."""
         with self._lock:
             self._final.append(error)
+            self._advice[id(error)] = advice
+
+    def advice_for(self, error: BaseException) -> str:
+        """Return what to add to the message of a final exception that has ended the body, if anything."""
+        return self._advice.get(id(leaves_of(error)[0]), "")
+
+
+def _is_visible(block: BranchBlock | None) -> bool:
+    return block is None or not block.hides_failures()
 
 
 def _running_item() -> object:

@@ -1,0 +1,81 @@
+"""Runs a tool call as a step that finishes once it has started, even if its run is cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Final, NamedTuple
+
+from millpond._background import Tasks
+from millpond.tasks._agents.waiting import until_set
+from millpond.tasks._steps.call import Ran
+from millpond.tasks._steps.coroutines import shield_of_anyio
+from millpond.tasks._steps.stepper import Stepper
+from millpond.tasks.context import Current
+
+STOP_CHECK_SECONDS: Final = 0.1
+"""How often a tool that outlives its run checks whether the job has to stop."""
+
+
+class ToolCall(NamedTuple):
+    tool: str
+    arguments: Mapping[str, object]
+    """The values that the tool must not change, by name."""
+    sibling_ids: Collection[str]
+    """The ids of the calls that run concurrently with this one."""
+
+
+async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], Awaitable[object]]) -> object:
+    """Return the stored or new result of a tool. Raises as `astep` does."""
+    stepper = job._stepper()  # noqa: SLF001 - not for users
+    known = stepper.rules.history.steps.get(step)
+    is_replayed = known is not None and known.state != "tried"
+    has_started = is_replayed
+
+    async def tool(**_watched: object) -> object:
+        nonlocal has_started
+        has_started = True
+        return await body()
+
+    async def run() -> Ran:
+        try:
+            return Ran(await job.astep(step, tool, **call.arguments))
+        except Exception as error:  # the step's failure, which is raised in the caller's task
+            return Ran(error=error)
+
+    tool.__qualname__ = f"the tool {call.tool}"  # for the warning about changed arguments
+    if is_replayed and known is not None and known.cancellation is not None:
+        result, error = await run()  # the replay has to cancel it again
+    else:
+        result, error = await _finished(stepper, Tasks("tool").start(run(), "tool"), lambda: has_started)
+    if error is not None:
+        raise error
+    return result
+
+
+async def _finished(stepper: Stepper, step: asyncio.Task[Ran], has_started: Callable[[], bool]) -> Ran:
+    """Await a step, and delay a cancellation until its outcome is stored. Only the body's timeouts and the
+    end of the job, as at its time limit, interrupt a tool that has started.
+    """
+    changed = asyncio.Event()
+    step.add_done_callback(lambda _: changed.set())
+    cancellation: asyncio.CancelledError | None = None
+    is_interrupted = False
+    while not step.done():
+        has_timed_out = False
+        try:
+            if cancellation is None:
+                await changed.wait()
+            else:
+                with shield_of_anyio():
+                    await until_set(changed, STOP_CHECK_SECONDS)
+        except asyncio.CancelledError as error:
+            cancellation = error
+            on_loop = stepper.loops.get(asyncio.get_running_loop())
+            has_timed_out = on_loop is not None and on_loop.expiries.is_timing_out
+        must_stop = has_timed_out or not has_started() or stepper.environment.is_cancelled()
+        if must_stop and (not is_interrupted or stepper.is_given_up):
+            is_interrupted = step.cancel()
+    if cancellation is None:
+        return step.result()
+    raise cancellation

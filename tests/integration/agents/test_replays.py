@@ -1,0 +1,281 @@
+"""A replay gives each run its own history, repeats no tool, and stops if it cannot do so."""
+
+import ast
+import asyncio
+from collections import Counter
+
+import pytest
+from pydantic_ai import Agent, ModelHTTPError, ModelRateLimitError, RunContext, UnexpectedModelBehavior
+from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, TextPart, UserPromptPart
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+
+from millpond.pydantic_ai import MillpondDurability
+from millpond.tasks import App, JobFailed, TaskWarning, current
+from tests.integration.agents.scripts import scripted, task_of
+from tests.integration.manual.quickstart import ROOT, blocks
+
+
+def agent_of(model, **options):
+    model = model if isinstance(model, FunctionModel) else FunctionModel(stream_function=model)
+    return Agent(model, name="a", capabilities=[MillpondDurability()], **options)
+
+
+def enqueue(body, **options):
+    return App("agents").task(name="ask", **options)(body).enqueue()
+
+
+def echoing(runs):
+    agent = agent_of(scripted(runs, ("echo", "{}")))
+
+    @agent.tool
+    async def echo(ctx: RunContext) -> str:
+        runs["echo"] += 1
+        return ctx.deps["text"] if ctx.deps else ctx.messages[0].parts[0].content
+
+    return agent
+
+
+async def spin(turns):
+    for _ in range(turns):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("place", ["prompt", "deps", "history"])
+def test_runs_keep_their_histories_when_they_start_in_another_order(millpond_tasks, place):
+    requests = []
+
+    async def model(messages, info):
+        requests.append(info.instructions or messages[0].parts[0].content)
+        yield requests[-1]
+
+    agent = agent_of(model, instructions=lambda ctx: ctx.deps and ctx.deps["text"])
+
+    async def one(text):
+        if place == "history":
+            history = [ModelRequest([UserPromptPart(text)]), ModelResponse([TextPart("yes")])]
+            return await agent.run("go", message_history=history)
+        return await (agent.run(text) if place == "prompt" else agent.run("go", deps={"text": text}))
+
+    async def ask() -> str:
+        if current().attempt == 1:
+            await asyncio.gather(*map(one, "ab"))
+            raise ConnectionError
+        return "".join(result.output for result in await asyncio.gather(*map(one, "cba")))
+
+    assert enqueue(ask, retries=1).result() == "cba"
+    assert sorted(requests) == ["a", "b", "c"]
+
+
+def test_a_changing_prompt_warns_and_repeats_no_tool(millpond_tasks):
+    agent = echoing(runs := Counter())
+
+    async def ask() -> list[str]:
+        runs["passes"] += 1
+        outputs = [(await agent.run(f"{text} at {runs['passes']}")).output for text in "ab"]
+        await current().asleep("pause", 60)
+        return outputs
+
+    with pytest.warns(TaskWarning, match="by order"):
+        assert enqueue(ask).result() == ["a at 1;", "b at 1;"]
+    assert runs == {"passes": 2, "model": 4, "echo": 2}
+
+
+def test_a_job_stops_once_a_guess_by_order_proves_wrong(millpond_tasks):
+    agent = echoing(runs := Counter())
+
+    async def ask() -> None:
+        for text in "ba" if runs else "a":
+            await agent.run(text)
+        await current().asleep("pause", 60)
+
+    job = enqueue(ask)
+    millpond_tasks.drain()
+    millpond_tasks.advance(60)
+    with pytest.warns(TaskWarning, match="by order"):
+        millpond_tasks.drain()
+    assert "taken this run's history" in job.info().errors[-1].message
+    assert runs["echo"] == 1
+
+
+@pytest.mark.parametrize("changed", ["ctx.deps", "items"])
+def test_a_tool_that_changes_an_argument_warns(millpond_tasks, changed):
+    agent = agent_of(scripted(Counter(), ("add", '{"items": []}')))
+
+    @agent.tool
+    def add(ctx: RunContext, items: list[int]) -> None:
+        (items if changed == "items" else ctx.deps).append(1)
+
+    async def ask() -> None:
+        await agent.run("go", deps=[])
+
+    with pytest.warns(TaskWarning, match=f"the tool add has changed its argument '{changed}'"):
+        enqueue(ask).result()
+
+
+@pytest.mark.parametrize(("change", "padding"), [("rename", 0), ("rename", 200), ("no approval", 0)])
+def test_a_run_that_skips_a_stored_call_stops_until_the_deploy_is_rolled_back(
+    millpond_tasks, change, padding
+):
+    paid, is_deployed = [], False
+
+    async def model(messages, info):
+        if messages[-1].parts[0].part_kind != "tool-return":
+            call_id = f"{len(messages)}{'x' * padding}"
+            yield {0: DeltaToolCall(info.function_tools[0].name, "{}", tool_call_id=call_id)}
+        elif current().attempt == 1 and change == "rename":
+            raise ConnectionError
+        else:
+            yield "done"
+
+    async def ask() -> str:
+        agent = agent_of(model)
+        name = "repay" if is_deployed and change == "rename" else "refund"
+        needs_approval = change == "no approval" and not is_deployed
+        agent.tool_plain(name=name, requires_approval=needs_approval)(lambda: paid.append(name))
+        return (await agent.run("go")).output
+
+    job = enqueue(ask, retries=[10])
+    millpond_tasks.drain()
+    before, is_deployed = list(paid), True
+    if change == "no approval":
+        job.signal(job.info().step, False)
+    millpond_tasks.advance(20)
+    millpond_tasks.drain()
+    assert "skips that tool call or approval" in job.info().errors[-1].message
+    is_deployed = False
+    assert job.result() == "done"
+    assert paid == before
+
+
+def test_a_caught_rate_limit_is_caught_again_after_a_wait(millpond_tasks):
+    async def model(_messages, _info):
+        yield "so"
+        raise ModelHTTPError.for_category(ModelRateLimitError, status_code=429, model_name="scripted")
+
+    async def ask() -> int:
+        try:
+            await agent_of(model).run("go")
+        except ModelRateLimitError as error:
+            await current().asleep("pause", 60)
+            return error.status_code
+
+    assert enqueue(ask).result() == 429
+
+
+@pytest.mark.parametrize("body", ["retries", "catches", "has another branch"])
+def test_a_started_tool_is_stored_although_its_sibling_fails(millpond_tasks, body):
+    runs = Counter()
+    agent = agent_of(scripted(runs, ("mail", "{}"), ("look_up", "{}")))
+
+    @agent.tool_plain
+    async def mail() -> str:
+        runs["mail"] += 1
+        await spin(2000)
+        return "sent"
+
+    @agent.tool_plain
+    async def look_up() -> str:
+        runs["look_up"] += 1
+        if runs["look_up"] == 1:
+            raise ConnectionError
+        return "found"
+
+    async def other_branch():
+        while not runs["look_up"]:
+            await spin(1)
+        await spin(500)
+        await current().astep("meanwhile", spin, 1)
+
+    async def ask() -> str:
+        others = [other_branch()] if body == "has another branch" else []
+        result, *_ = await asyncio.gather(agent.run("go"), *others, return_exceptions=body == "catches")
+        await current().asleep("pause", 60)
+        return "caught" if isinstance(result, ConnectionError) else result.output
+
+    job = enqueue(ask, retries=1)
+    assert job.result() == ("caught" if body == "catches" else "sent;found;")
+    assert [step.state for step in job.info().steps if step.name.endswith(":mail")] == ["done"]
+    assert runs["mail"] == 1
+
+
+@pytest.mark.parametrize("cause", ["timeout", "cancel"])
+async def test_a_hanging_tool_is_interrupted(tmp_path, cause):
+    agent = agent_of(scripted(runs := Counter(), ("hang", "{}")))
+    app = App("agents", directory=tmp_path)
+    started, interrupted = asyncio.Event(), asyncio.Event()
+
+    @agent.tool_plain
+    async def hang() -> None:
+        runs["hang"] += 1
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            interrupted.set()
+
+    async def expire(timeout):
+        await started.wait()
+        timeout.reschedule(asyncio.get_running_loop().time() + (0.1 if cause == "timeout" else 600))
+
+    @app.task
+    async def ask() -> str:
+        try:
+            async with asyncio.timeout(None) as timeout:
+                await asyncio.gather(expire(timeout), agent.run("go"))
+        except TimeoutError:
+            await current().asleep("pause", 0.3)
+        return "late"
+
+    try:
+        async with app.running(), asyncio.timeout(30):
+            job = await ask.aenqueue()
+            await started.wait()
+            await (job.acancel() if cause == "cancel" else job.aresult())
+            await interrupted.wait()
+    finally:
+        app.close()
+    assert runs["hang"] == 1
+
+
+def test_malformed_output_fails_immediately_and_names_the_step_to_retry(millpond_tasks):
+    responses, attempts = ['"many"', '"more"', "7"], []
+
+    async def model(_messages, info):
+        yield {0: DeltaToolCall(info.output_tools[0].name, f'{{"response": {responses.pop(0)}}}')}
+
+    async def ask() -> int:
+        attempts.append(current().attempt)
+        return (await agent_of(model, output_type=int).run("go")).output
+
+    job = enqueue(ask, retries=3)
+    with pytest.raises(JobFailed, match=r"from_step='a: model\.request_stream #2'"):
+        job.result()
+    assert attempts == [1]
+    job.retry(from_step="a: model.request_stream #2")
+    assert job.result() == 7
+
+
+def test_a_malformed_response_that_was_not_stored_is_retried(millpond_tasks):
+    async def model(_messages, _info):
+        if current().attempt == 1:
+            raise UnexpectedModelBehavior("truncated")
+        yield "whole"
+
+    assert task_of(agent_of(model), retries=1).enqueue().result() == "whole"
+
+
+def test_the_guide_passes_messages_to_a_child(millpond_tasks):
+    [(_, fragment, _)] = blocks((ROOT / "docs/tasks/agents.md").read_text(), "py")
+    app, archived = App("agents"), []
+
+    @app.task
+    def archive(messages: list[ModelMessage]) -> None:
+        archived.append(len(messages))
+
+    @app.task
+    async def ask() -> None:
+        names = globals() | {"agent": echoing(Counter()), "archive": archive, "question": "go"}
+        await eval(compile(fragment, "agents.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+
+    ask.enqueue().result()
+    assert archived == [4]
