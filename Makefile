@@ -259,6 +259,9 @@ connectors-check: $(VENV)/.installed-dev connectors ## the manual's recipes for 
 wagtail-check: .venv-wagtail/.ready ## the manual's recipe for Wagtail; for Django 6: PYTHON=python3.12
 	.venv-wagtail/bin/python -m pytest --quiet tests/integration/applications/test_wagtail.py $(PYTEST_ARGS)
 
+agents-check: .venv-agents/.ready ## the manual's recipes for LangGraph and OpenAI's Agents SDK
+	.venv-agents/bin/python -m pytest --quiet tests/integration/applications/test_agent_frameworks.py $(PYTEST_ARGS)
+
 airflow-check: $(VENV)/.installed-dev .venv-airflow/.ready ## Airflow runs a DAG with the CeleryExecutor, from the manual's recipe
 	$(PYTEST_IN_TURN) tests/integration/celery/test_airflow.py $(PYTEST_ARGS)
 

@@ -85,6 +85,7 @@ nav:
       - Models and agents:
           - tasks/models.md
           - tasks/agents.md
+          - tasks/agent-frameworks.md
   - Streams and queues:
       - Streams:
           - streams/connecting.md

@@ -78,6 +78,11 @@ MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-serve
 	$(UV) pip install --python $(@D) --editable '.[all,test]' 'wagtail>=8,<9'
 	@touch $@
 
+.venv-agents/.ready: pyproject.toml | .tools/uv/.installed
+	$(UV) venv --clear --python '$(PYTHON)' $(@D)
+	$(UV) pip install --python $(@D) --editable '.[all,test]' 'langgraph>=1.3,<2' langgraph-checkpoint-sqlite 'openai-agents>=0.30,<0.31'
+	@touch $@
+
 .venv-celery-%/.ready: pyproject.toml Makefile | .tools/uv/.installed
 	$(UV) venv --clear --python '$(PYTHON)' $(@D)
 	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' gevent $(foreach each,$(CELERY_$*),'$(each)')

@@ -221,7 +221,7 @@ part_applications() {
     local python
     python=$(find_python 3.12)
     [ -n "$python" ] || not_tested "with Wagtail on Django 6: this machine has no Python 3.12"
-    make airflow-check
+    make airflow-check agents-check
     make wagtail-check ${python:+PYTHON="$python"}
 }
 
