@@ -90,7 +90,7 @@ def shell(tmp_path, cluster, gateway, console, client):
     start = recipe("identity-providers.md", "start-dev").replace("8080", port)
     realm = recipe("identity-providers.md", "create realms").replace("8080", port)
     steps = [
-        realm.replace("http://localhost:7075", f"http://{gateway.address}"),
+        realm.replace("http://127.0.0.1:7075", f"http://{gateway.address}"),
         recipe("identity-providers.md", "issuer add corp"),
         recipe("identity-providers.md", "issuer add apps"),
         recipe("identity-providers.md", "renew()"),

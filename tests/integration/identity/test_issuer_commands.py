@@ -46,6 +46,9 @@ def test_the_recipe_gives_a_group_its_role(tmp_path):
         rejected = run(text.splitlines()[-1])
         assert rejected.returncode != 0
         assert f'iss="{provider.url}", aud="account", sub="shop"'.encode() in rejected.stderr
+        (tmp_path / "shop.jwt").write_text(provider.token("shop", aud="millpond-api", lifetime=-1))
+        expired = run(text.splitlines()[-1] + " --timeout 1").stderr
+        assert [each in expired for each in (b'sub="shop"', b"has expired", b"voters")] == [True, True, False]
         offered = asyncio.run(provider_sign_in(cluster.bootstrap).list_providers())
         assert [it.name for it in offered if it.authorization_endpoint] == ["corp"]
         assert run("millpond issuer remove corp").stdout == b"removed corp\n"

@@ -75,7 +75,7 @@ class CodeFlow:
         self._redeeming += 1
         try:
             principal = principal_of(issuer.settings, await self._claims(issuer, request))
-            self._require_rights(principal)
+            self._require_rights(principal, issuer.settings.groups_claim)
         except providers.ProviderFailed as error:
             # Some providers put a request id into each error, which would defeat the log's rate limit.
             self._broker.identity.reject(str(error), CONSOLE, kind=f"provider of {request.issuer}")
@@ -117,13 +117,14 @@ class CodeFlow:
             raise Unauthenticated(reason="the provider has described another person")
         return claims | more
 
-    def _require_rights(self, principal: Principal) -> None:
+    def _require_rights(self, principal: Principal, groups_claim: str) -> None:
         """Refuse a person without any right. At a public provider, strangers could use up the sessions."""
         access = self._broker.access
         caller = access.caller(principal, self._broker.metadata().access.rights)
         if not access.is_required or caller.own_rights() != []:
             return
-        groups = ", ".join(sorted(principal.groups)[:GROUPS_NAMED_MAX]) or "none"
+        no_groups = f"none in the ID token's claim {groups_claim!r}" if groups_claim else "no --groups-claim"
+        groups = ", ".join(sorted(principal.groups)[:GROUPS_NAMED_MAX]) or no_groups
         if len(principal.groups) > GROUPS_NAMED_MAX:
             groups += f" and {len(principal.groups) - GROUPS_NAMED_MAX} more"
         reason = f"{principal.name} has no rights here; ask an administrator for a role (groups: {groups})"

@@ -36,14 +36,15 @@ async def make_plan(client: Client, file: Definitions, allowed: Allowed) -> Plan
     plan_issuers(plan, file)
     if plan.image.access != plan.before.image.access:
         await _check_own_right(client, plan, file)
-        added = _subjects(plan.image.access.rights) - _subjects(plan.before.image.access.rights)
+        added = _added_subjects(plan.before.image.access.rights, plan.image.access.rights)
         for warning in subject_warnings(added, plan.image.access):
             _log.warning("%s", warning)
     return plan
 
 
-def _subjects(rights: Rights) -> set[str]:
-    return {rule.subject for rule in rights.rules}.union(*rights.members.values())
+def _added_subjects(before: Rights, after: Rights) -> set[str]:
+    members = (set(names).difference(before.members.get(party, ())) for party, names in after.members.items())
+    return {rule.subject for rule in set(after.rules).difference(before.rules)}.union(*members)
 
 
 def _plan_defaults(plan: Plan, file: Definitions) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from typing import TYPE_CHECKING
 
 import click
@@ -11,7 +12,7 @@ import click
 from millpond.cli.app import Command
 from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.wire.errors import Unauthenticated
+from millpond.wire.errors import MillpondError, Unauthenticated
 
 if TYPE_CHECKING:
     from millpond.admin.access import Identity
@@ -34,8 +35,8 @@ def command(common: CommonOptions) -> None:
 
     try:
         me = with_client(common, work)
-    except Unauthenticated:
-        _print_claims()
+    except MillpondError as error:
+        _explain_rejection(error)
         raise
     rights = [" ".join(right) for right in me.rights or ()]
     if common.as_objects:
@@ -47,10 +48,16 @@ def command(common: CommonOptions) -> None:
     print_table(("WHAT", "VALUE"), rows)
 
 
-def _print_claims() -> None:
+def _explain_rejection(error: MillpondError) -> None:
+    """Print the claims of a rejected JWT. An expired one may have caused a timeout instead of a rejection."""
     from millpond._transport.authorization import authorization_of, claims_of  # noqa: PLC0415 - slow to load
 
-    if claims := claims_of(authorization_of(os.environ)):
+    claims = claims_of(authorization_of(os.environ))
+    expiry = claims.get("exp")
+    has_expired = isinstance(expiry, int | float) and expiry <= time.time()
+    if claims and (has_expired or isinstance(error, Unauthenticated)):
         names = "iss", "aud", "sub", *(name for name in ("azp", "client_id") if name in claims)
         shown = (f"{name}={json.dumps(claims[name])}" if name in claims else f"no {name}" for name in names)
         say(f"millpond: the rejected token has {', '.join(shown)}")
+    if has_expired and error.retriable:
+        raise Unauthenticated(reason="the token has expired") from error
