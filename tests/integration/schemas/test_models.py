@@ -100,7 +100,7 @@ def dataclass_with(name, **fields):
 
 
 @pytest.mark.parametrize("make", [dataclass_with, pydantic.create_model])
-@pytest.mark.parametrize("compatibility", ["BACKWARD", "FORWARD"])
+@pytest.mark.parametrize("compatibility", ["BACKWARD", "FORWARD", "FULL_TRANSITIVE"])
 async def test_a_model_under_json_schema_gains_optional_fields(client, name, make, compatibility):
     def model(**more):
         return make("Sale", line=(make("Line", count=(int, 1), **more) | None, None), **more)
@@ -119,22 +119,27 @@ async def test_a_model_under_json_schema_gains_optional_fields(client, name, mak
         await client.admin.register_schema(f"{name}-value", model(note=(int, 0)))
 
 
-async def test_a_subject_that_allows_unknown_properties_keeps_working_and_can_be_closed(client, name):
-    def model(fields):
-        return dataclass_with("Sale", **dict.fromkeys(fields, (int, 0)))
+@pytest.mark.parametrize("make", [dataclass_with, pydantic.create_model])
+async def test_only_a_model_is_checked_leniently_and_a_removed_field_keeps_its_type(client, name, make):
+    def model(**fields):
+        return make("Sale", id=(int, 0), **{key: (kind, kind()) for key, kind in fields.items()})
 
     admin = client.admin
-    first = await admin.register_schema(name, Json(model("ab")).schema())
-    assert (
-        await admin.find_schema(name, model("ab")) == await admin.register_schema(name, model("ab")) == first
-    )
-    assert (await admin.register_schema(name, model("a"))).version == 2
-    assert await admin.check_schema(name, model("ac"))
+    first = await admin.register_schema(name, model(a=int))
+    assert await admin.find_schema(name, Json(model(a=int)).schema()) == first, "as older clients look it up"
+    await admin.register_schema(name, model())
+    assert await admin.check_schema(name, Json(model(b=int)).schema())
+    assert not await admin.check_schema(name, model(a=int, b=int))
+    with pytest.raises(IncompatibleSchema, match="version 1"):
+        await admin.register_schema(name, model(a=str))
     await admin.set_schema_settings(name, compatibility="NONE")
-    await admin.register_schema(name, model("ac"))
+    await admin.register_schema(name, model(a=str))
     await admin.set_schema_settings(name, compatibility="BACKWARD")
-    assert (await admin.register_schema(name, model("acd"))).version == 4
-    assert (await admin.register_schema(name, model("ad"))).version == 5
+    assert (await admin.register_schema(name, model(a=str, b=int))).version == 4
+    await admin.set_schema_settings(f"{name}-copy", mode="IMPORT")  # as a restore and a standby do
+    for version in (3, 4):
+        found = await admin.get_schema(name, version)
+        await admin.register_schema(f"{name}-copy", found.schema, id=found.id, version=version)
 
 
 @pytest.mark.parametrize("annotation", [Any, dict[str, Any], tuple[int, str]])

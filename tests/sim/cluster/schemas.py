@@ -62,7 +62,9 @@ class SetChecking:
         await asyncio.sleep(CHECK_SECONDS)
         return Stored(schema.text, "")
 
-    async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
+    async def compare(
+        self, reader: ResolvedSchema, writer: ResolvedSchema, *, lenient: bool = False
+    ) -> Sequence[str]:
         await asyncio.sleep(CHECK_SECONDS)
         return [] if _reads(reader.text, writer.text) else [f"{reader.text} lacks something"]
 

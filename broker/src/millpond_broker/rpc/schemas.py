@@ -60,6 +60,7 @@ class SchemaService:
                 normalize=request.normalize,
                 schema_id=request.id,
                 version=request.version,
+                lenient=request.lenient,
             )
         )
 
@@ -78,6 +79,7 @@ class SchemaService:
             _schema_from_message(request.schema),
             normalize=request.normalize,
             version=request.version if request.HasField("version") else None,
+            lenient=request.lenient,
         )
         return pb.CheckSchemaResponse(reasons=reasons)
 

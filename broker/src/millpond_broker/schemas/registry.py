@@ -141,10 +141,17 @@ class SchemaRegistry:
     # --- schemas ----------------------------------------------------------------------------------------
 
     async def register(
-        self, subject: str, schema: Schema, *, normalize: bool, schema_id: int = 0, version: int = 0
+        self,
+        subject: str,
+        schema: Schema,
+        *,
+        normalize: bool,
+        schema_id: int = 0,
+        version: int = 0,
+        lenient: bool = False,
     ) -> Found:
         """Register a schema as a subject's next version, or return the version that already has it. Raises
-        InvalidSchema, IncompatibleSchema and SchemaProtected.
+        InvalidSchema, IncompatibleSchema and SchemaProtected. `lenient`: see `_compare_leniently`.
         """
         check_subject(subject)
         stored = await self._validate_for_storage(subject, schema, normalize=normalize, is_new=True)
@@ -158,7 +165,7 @@ class SchemaRegistry:
             if found is not None:
                 return found
             basis = await self.read(lambda schemas: schemas.basis(subject))
-            if reasons := await self._compare(stored, basis):
+            if reasons := await self._compare(stored, basis, lenient=lenient):
                 raise IncompatibleSchema(subject=subject, reason="; ".join(reasons))
 
     async def find(self, subject: str, schema: Schema, *, normalize: bool, deleted: bool) -> Found:
@@ -169,7 +176,7 @@ class SchemaRegistry:
         return await self.read(lambda schemas: schemas.find(subject, stored, deleted=deleted))
 
     async def check(
-        self, subject: str, schema: Schema, *, normalize: bool, version: int | None
+        self, subject: str, schema: Schema, *, normalize: bool, version: int | None, lenient: bool = False
     ) -> Sequence[str]:
         """Return the incompatibilities that would keep a schema from being the subject's next version. With a
         `version`, which may be 0 for the latest, it is compared with that one only. Raises UnknownSchema and
@@ -185,7 +192,7 @@ class SchemaRegistry:
 
         basis = await self.read(basis_of)
         stored = await self._validate_for_storage(subject, schema, normalize=normalize, is_new=True)
-        return await self._compare(stored, basis)
+        return await self._compare(stored, basis, lenient=lenient)
 
     async def delete(self, subject: str, version: int | None, *, permanent: bool) -> tuple[int, ...]:
         """Delete one version or all, and return their numbers. Raises UnknownSchema and SchemaProtected."""
@@ -257,20 +264,40 @@ class SchemaRegistry:
                 raise
         return schema._replace(text=text, descriptor=descriptor)
 
-    async def _compare(self, new: Schema, basis: Basis) -> Sequence[str]:
+    async def _compare(self, new: Schema, basis: Basis, *, lenient: bool) -> Sequence[str]:
         """Return why a schema is incompatible with earlier versions. Raises InvalidSchema and
         BrokerNotReady.
         """
         try:
             async with asyncio.timeout(COMPARE_SECONDS_MAX):
-                return await self._compare_all(new, basis)
+                reasons = await self._compare_all(new, basis)
+                return await self._compare_leniently(new, basis) if reasons and lenient else reasons
         except TimeoutError:
             reason = (
                 f"it was not compared with {len(basis.versions)} versions within {COMPARE_SECONDS_MAX:g} s"
             )
             raise BrokerNotReady(reason=reason) from None
 
-    async def _compare_all(self, new: Schema, basis: Basis) -> Sequence[str]:
+    async def _compare_leniently(self, new: Schema, basis: Basis) -> Sequence[str]:
+        """Compare a model's schema, assuming that no version writes properties that it does not declare.
+
+        A field could then be removed, and return with another type. So the schema must also have no
+        incompatibility with an earlier version that the basis does not have already.
+        """
+        if reasons := await self._compare_all(new, basis, lenient=True):
+            return reasons
+        oldest = basis.versions[0]
+        for found in await self.read(lambda schemas: schemas.versions(oldest.subject)):
+            if found.version >= oldest.version:
+                break
+            earlier = Basis(basis.compatibility, (found,))
+            if reasons := await self._compare_all(new, earlier, lenient=True):
+                accepted = await self._compare_all(oldest.schema, earlier, lenient=True)
+                if added := [reason for reason in reasons if reason not in accepted]:
+                    return added
+        return []
+
+    async def _compare_all(self, new: Schema, basis: Basis, *, lenient: bool = False) -> Sequence[str]:
         level = basis.compatibility.removesuffix("_TRANSITIVE")
         reasons: list[str] = []
         for found in reversed(basis.versions):
@@ -283,10 +310,10 @@ class SchemaRegistry:
                 )  # type: ignore[misc]  # mypy does not see the type of a default
             )
             if level in ("BACKWARD", "FULL"):
-                told = await self._checking.compare(reader=ours, writer=theirs)
+                told = await self._checking.compare(reader=ours, writer=theirs, lenient=lenient)
                 reasons += [f"it cannot read version {found.version}: {reason}" for reason in told]
             if level in ("FORWARD", "FULL"):
-                told = await self._checking.compare(reader=theirs, writer=ours)
+                told = await self._checking.compare(reader=theirs, writer=ours, lenient=lenient)
                 reasons += [f"version {found.version} cannot read it: {reason}" for reason in told]
             if len(reasons) >= REASONS_MAX:
                 break

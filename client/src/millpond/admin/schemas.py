@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from millpond._core.model_schemas import schema_forms
-from millpond._core.typed_json import is_model
+from millpond._core.typed_json import Json, is_model
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
 from millpond.wire.as_dict import AsDict, dict_of
@@ -71,8 +69,8 @@ class SchemaAdmin:
     """Registers and reads schemas. Every call takes a `timeout` in seconds.
 
     A schema is a `Schema`, or for JSON Schema also its text, the object itself, or the class of a dataclass,
-    a Pydantic model or a msgspec struct. A class's schema forbids unknown properties, so that it can gain
-    optional fields, unless the subject's versions or compatibility level require otherwise.
+    a Pydantic model or a msgspec struct. A class can gain optional fields, because its compatibility check
+    assumes that undeclared properties are never written.
     """
 
     _connection: Connection
@@ -97,14 +95,13 @@ class SchemaAdmin:
         A schema has the same id in all subjects. It may have 1 MiB and 100 references, named as its own
         `$ref`s spell them. A subject may have 10,000 versions, and the registry 256 MiB.
         """
-        if is_model(schema):
-            schema = await self._choose_form(subject, schema, timeout, normalize=normalize)
         request = {
             "subject": subject,
             "schema": _schema_request_fields(schema),
             "normalize": normalize,
             "id": id or 0,
             "version": version or 0,
+            "lenient": is_model(schema),
         }
         return _to_schema_version(await self._ask_registry("Register", request, timeout))
 
@@ -118,12 +115,6 @@ class SchemaAdmin:
         timeout: Duration | None = None,
     ) -> SchemaVersion:
         """Return the version of a subject that has this schema. Raises UnknownSchema."""
-        if is_model(schema):
-            closed, schema = schema_forms(schema)
-            with suppress(UnknownSchema):
-                return await self.find_schema(
-                    subject, closed, normalize=normalize, deleted=deleted, timeout=timeout
-                )
         request = {
             "subject": subject,
             "schema": _schema_request_fields(schema),
@@ -145,13 +136,12 @@ class SchemaAdmin:
 
         With a `version`, it is compared with that one only; 0 is the latest. Raises InvalidSchema.
         """
-        if is_model(schema):
-            schema = await self._choose_form(subject, schema, timeout, normalize=normalize)
         request = {
             "subject": subject,
             "schema": _schema_request_fields(schema),
             "version": version,
             "normalize": normalize,
+            "lenient": is_model(schema),
         }
         return tuple((await self._ask_registry("Check", request, timeout)).reasons)
 
@@ -241,28 +231,13 @@ class SchemaAdmin:
         request = {"subject": subject or "", "compatibility": compatibility, "mode": mode, "force": force}
         return _to_schema_settings(await self._ask_registry("ChangeSettings", request, timeout))
 
-    async def _choose_form(
-        self, subject: str, model: object, timeout: Duration | None, *, normalize: bool
-    ) -> dict[str, Any]:
-        """Return the form of a model's schema that the subject has, or else the one to register."""
-        forms = schema_forms(model)
-        for form in forms:
-            with suppress(UnknownSchema):
-                await self.find_schema(subject, form, normalize=normalize, timeout=timeout)
-                return form
-        settings = await self.schema_settings(subject, timeout=timeout)
-        if settings.compatibility is None:
-            settings = await self.schema_settings(timeout=timeout)
-        if (settings.compatibility or "").startswith("FORWARD"):
-            return forms.permissive  # here it is the old schema that has to accept a new field
-        reasons = await self.check_schema(subject, forms.closed, normalize=normalize, timeout=timeout)
-        return forms.permissive if reasons else forms.closed
-
     async def _ask_registry(self, method: str, request: dict[str, Any], timeout: Duration | None) -> Any:
         return await ask(self._connection, method, request, self._connection.deadline(timeout))
 
 
 def _schema_request_fields(schema: Schema | str | Mapping[str, Any] | type) -> dict[str, Any]:
+    if is_model(schema):
+        schema = Json(schema).schema()
     if not isinstance(schema, Schema):
         schema = Schema(text=schema if isinstance(schema, str) else json.dumps(schema))
     references = [asdict(reference) for reference in schema.references]

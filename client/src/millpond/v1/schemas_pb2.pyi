@@ -43,18 +43,20 @@ class SchemaVersion(_message.Message):
     def __init__(self, subject: _Optional[str] = ..., version: _Optional[int] = ..., id: _Optional[int] = ..., deleted: bool = ..., schema: _Optional[_Union[Schema, _Mapping]] = ...) -> None: ...
 
 class RegisterSchemaRequest(_message.Message):
-    __slots__ = ("subject", "schema", "normalize", "id", "version")
+    __slots__ = ("subject", "schema", "normalize", "id", "version", "lenient")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     NORMALIZE_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    LENIENT_FIELD_NUMBER: _ClassVar[int]
     subject: str
     schema: Schema
     normalize: bool
     id: int
     version: int
-    def __init__(self, subject: _Optional[str] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., normalize: bool = ..., id: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    lenient: bool
+    def __init__(self, subject: _Optional[str] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., normalize: bool = ..., id: _Optional[int] = ..., version: _Optional[int] = ..., lenient: bool = ...) -> None: ...
 
 class FindSchemaRequest(_message.Message):
     __slots__ = ("subject", "schema", "normalize", "deleted")
@@ -69,16 +71,18 @@ class FindSchemaRequest(_message.Message):
     def __init__(self, subject: _Optional[str] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., normalize: bool = ..., deleted: bool = ...) -> None: ...
 
 class CheckSchemaRequest(_message.Message):
-    __slots__ = ("subject", "schema", "normalize", "version")
+    __slots__ = ("subject", "schema", "normalize", "version", "lenient")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     NORMALIZE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    LENIENT_FIELD_NUMBER: _ClassVar[int]
     subject: str
     schema: Schema
     normalize: bool
     version: int
-    def __init__(self, subject: _Optional[str] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., normalize: bool = ..., version: _Optional[int] = ...) -> None: ...
+    lenient: bool
+    def __init__(self, subject: _Optional[str] = ..., schema: _Optional[_Union[Schema, _Mapping]] = ..., normalize: bool = ..., version: _Optional[int] = ..., lenient: bool = ...) -> None: ...
 
 class CheckSchemaResponse(_message.Message):
     __slots__ = ("reasons",)

@@ -28,6 +28,8 @@ RESTRICTIONS: Final = (
     " maxLength minItems maxItems uniqueItems prefixItems additionalProperties".split()
 )
 """The keywords whose changes a reason quotes."""
+COMPOSING: Final = frozenset({"$ref", "allOf", "anyOf", "oneOf", "if", "unevaluatedProperties"})
+"""Keywords with which an object can have more properties than it lists."""
 
 
 class _Side(NamedTuple):
@@ -104,6 +106,20 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
         if len(found) == REASONS_MAX:
             break
     return found or ["# does not accept every value of the writer's schema"]
+
+
+def closed(schema: ResolvedSchema) -> ResolvedSchema:
+    """Return the schema with undeclared properties forbidden in its models, unless they allow them.
+
+    A model is a titled object at the root or in `$defs`, as Pydantic and msgspec generate it.
+    """
+    root = parse_json(schema.text)
+    if not isinstance(root, dict) or not isinstance(definitions := root.get("$defs", {}), dict):
+        return schema
+    for part in (root, *definitions.values()):
+        if isinstance(part, dict) and part.keys() >= {"title", "properties"} and COMPOSING.isdisjoint(part):
+            part.setdefault("additionalProperties", False)
+    return schema._replace(text=json.dumps(root))
 
 
 def _with_explicit_properties(old: Any, new: Any) -> Any:

@@ -44,9 +44,11 @@ def answer(question: Question, validator: Validator = _validator) -> Answer:
 
 
 def _compare(question: Compare) -> Answer:
-    reader, writer = question
+    reader, writer, lenient = question
     if reader.kind != writer.kind:
         return [f"one is of kind {writer.kind}, the other of kind {reader.kind}"]
+    if lenient and writer.kind == "JSON":
+        writer = _module_for_kind(writer.kind).closed(writer)
     reasons: Answer = _module_for_kind(reader.kind).compare(reader, writer)
     return reasons
 

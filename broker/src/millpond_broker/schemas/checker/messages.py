@@ -41,6 +41,8 @@ class Compare(NamedTuple):
 
     reader: ResolvedSchema
     writer: ResolvedSchema
+    lenient: bool = False
+    """For JSON Schema: assume that the writer writes no undeclared properties."""
 
 
 class LoadSchema(NamedTuple):

@@ -44,7 +44,9 @@ class SchemaChecker(Protocol):
     async def read(self, schema: ResolvedSchema, *, normalize: bool, strict: bool = True) -> Stored:
         """Validate a schema, and return the form in which it is stored. Raises InvalidSchema."""
 
-    async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
+    async def compare(
+        self, reader: ResolvedSchema, writer: ResolvedSchema, *, lenient: bool = False
+    ) -> Sequence[str]:
         """Return the incompatibilities of a reader's schema with a writer's; empty if there are none. Raises
         InvalidSchema.
         """
@@ -85,8 +87,10 @@ class ProcessChecker:
         assert isinstance(answer, Stored), "it answers what it was asked"
         return answer
 
-    async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
-        answer = await self._ask_about_schemas(Compare(reader, writer))
+    async def compare(
+        self, reader: ResolvedSchema, writer: ResolvedSchema, *, lenient: bool = False
+    ) -> Sequence[str]:
+        answer = await self._ask_about_schemas(Compare(reader, writer, lenient))
         assert not isinstance(answer, Stored | Verdict), "likewise"
         return answer
 
