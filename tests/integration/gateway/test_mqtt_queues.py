@@ -11,6 +11,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable
 from concurrent.futures import ThreadPoolExecutor
 
+import msgspec
 import pytest
 
 import millpond.sync
@@ -307,6 +308,31 @@ async def test_a_bound_queue_has_only_an_explicit_depth(queues, queue, connectio
         await device.ok(f"$admin/queue/{queue}/config", json.dumps(binds))
     (group,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
     assert group.settings.depth == given.get("depth")
+    await device.ok(f"$admin/queue/{queue}/config", json.dumps({"binds": []}))
+    (group,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
+    assert group.settings.depth == 100_000
+    await device.leave()
+
+
+async def test_an_older_gateways_bound_queue_loses_only_the_default_depth_and_only_once(
+    queues, queue, connection
+):
+    async def depths():
+        return {each.group: each.settings.depth for each in await admin.list_queues(topic)}
+
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    device = Device(queues, "admin")
+    await device.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1}))
+    await queues._maker.ensure_group(topic, "default")
+    await admin.alter_queue(topic, "explicit", depth=100_000)
+    old = msgspec.structs.replace(await queues._catalog.settings_of(topic), binds=(f"{queue}/#",))
+    await queues._catalog.store(topic, old, with_webhook=False)
+    async with WorkQueues(connection):
+        await until(lambda: queues._catalog.loaded_settings_of(topic).depth is None)
+    assert await depths() == {"default": None, "explicit": 100_000}
+    await admin.alter_queue(topic, "default", depth=100_000)
+    await queues._maker.upgrade_bound_queues()
+    assert await depths() == {"default": 100_000, "explicit": 100_000}
     await device.leave()
 
 

@@ -240,6 +240,11 @@ class Catalog:
         """Whether any queue binds ordinary topics. It is also True until the table has been read."""
         return bool(self._bound) or not self._read.is_set()
 
+    async def bound_with_default_depth(self) -> list[str]:
+        """Return the topics of the bound queues that an older gateway has given the default depth."""
+        await self._read.wait()
+        return [topic for topic, settings in self._settings.items() if settings.has_default_depth_with_binds]
+
     async def queue_topics_bound_to(self, topic: str) -> tuple[str, ...]:
         """Return the topics of the queues that bind an ordinary MQTT topic."""
         await self.wait_until_loaded()

@@ -9,15 +9,16 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
+from fnmatch import fnmatchcase
 from typing import Any, Final, Literal
 from weakref import WeakValueDictionary
 
 import msgspec
 
 from millpond.admin.queues import QueueListing
-from millpond.errors import Forbidden, InvalidConfig, UnknownTopic
+from millpond.errors import Forbidden, InvalidConfig, MillpondError, UnknownTopic
 from millpond.gateways import QUEUE_SETTINGS, view_of
-from millpond_gateway.mqtt.queues.catalog import Catalog
+from millpond_gateway.mqtt.queues.catalog import RETRY_SECONDS, Catalog
 from millpond_gateway.mqtt.queues.names import (
     DEFAULT_GROUP,
     is_unnamed,
@@ -45,8 +46,8 @@ _log: Final = logging.getLogger("millpond")
 
 
 class _Creation:
-    """The lock for creating one queue. `count` grows with each creation, so a task that has waited for the
-    lock can see that another task has done the work.
+    """The lock for creating or changing one queue. `count` grows with each creation, so a task that has
+    waited for the lock can see that another task has done the work.
     """
 
     def __init__(self) -> None:
@@ -168,11 +169,11 @@ class QueueAdmin:
         making = self._making.setdefault(topic, _Creation())
         async with making.lock:
             try:
-                await self.configure(topic, changes)
+                await self._configure(topic, changes)
             except UnknownTopic:
                 await self._catalog.check_name_is_free(topic)
                 # Bindings are stored last, so that a queue that cannot be created binds nothing.
-                unbound = with_changes(settings, {"binds": (), "dead_letter_topic": None})
+                unbound = msgspec.structs.replace(settings, binds=(), dead_letter_topic=None)
                 await self._catalog.store(topic, unbound, with_webhook=True)
                 await self._create_topic(topic, settings)
                 if settings.binds or settings.dead_letter_topic:
@@ -181,6 +182,29 @@ class QueueAdmin:
 
     async def configure(self, topic: str, changes: dict[str, Any]) -> None:
         """Change settings of a queue and of all groups on it. Raises ValueError, UnknownTopic and others."""
+        making = self._making.setdefault(topic, _Creation())
+        async with making.lock:
+            await self._configure(topic, changes)
+
+    async def upgrade_bound_queues(self) -> None:
+        """Remove the default depth that older gateways gave to bound queues. The catalog records the result,
+        so this happens once for each queue.
+        """
+        topics = await self._catalog.bound_with_default_depth()
+        while topics:
+            topic = topics.pop(0)
+            try:
+                await self.configure(topic, {})
+            except (Forbidden, UnknownTopic):
+                continue  # it belongs to another credential, or was deleted
+            except MillpondError as error:
+                if error.retriable:
+                    topics.append(topic)
+                    await asyncio.sleep(RETRY_SECONDS)
+                else:
+                    _log.warning("the queue %s keeps its depth: %s", topic, error)
+
+    async def _configure(self, topic: str, changes: dict[str, Any]) -> None:
         groups = await (await self._cluster.client()).admin.list_queues(topic)
         before = await self._catalog.settings_of(topic)
         changes = flattened(changes, before or DEFAULTS)
@@ -232,7 +256,7 @@ class QueueAdmin:
                 with suppress(Forbidden) if differing <= same else nullcontext():
                     await admin.alter_queue(topic, found.group, **wanted)
         if before is not None and "depth" not in changes and settings.depth != before.depth:
-            settings = await self._remove_default_depth(topic, settings, groups)
+            settings = await self._change_default_depth(topic, before, settings, groups)
         stored = None if before is None else msgspec.structs.asdict(before)
         if (new := msgspec.structs.asdict(settings)) != stored:
             implied = {name: new[name] for name in ("chosen", "depth") if name not in changes}
@@ -240,21 +264,34 @@ class QueueAdmin:
             with suppress(Forbidden) if is_same else nullcontext():
                 await self._catalog.store(topic, settings, with_webhook=not HIDDEN.isdisjoint(changes))
 
-    async def _remove_default_depth(
-        self, topic: str, settings: Settings, groups: Sequence[QueueListing]
+    async def _change_default_depth(
+        self, topic: str, before: Settings, settings: Settings, groups: Sequence[QueueListing]
     ) -> Settings:
-        """Remove the default depth from the groups of a queue with bindings. Return the settings in effect:
-        if this client may not change the groups, the depth stays until another client changes the queue.
+        """Remove the default depth from the groups of a bound queue, or restore it for an unbound one. Return
+        the settings in effect: if this client may not change the groups, the depth stays.
         """
         admin = (await self._cluster.client()).admin
         try:
             for found in groups:
-                if found.settings.depth == DEFAULTS.depth:
+                if not _has_gateway_defaults(found, before):
+                    continue
+                if settings.depth is not None:
+                    await admin.alter_queue(topic, found.group, **settings.for_new_group("depth"))
+                elif not await self._has_cluster_default_depth(topic):
                     await admin.alter_queue(topic, found.group, depth=None)
+                    _log.info(
+                        "removed the default depth of group %s on the bound queue %s", found.group, topic
+                    )
         except Forbidden as error:
-            _log.warning("the queue %s keeps its depth, and drops copies when it is full: %s", topic, error)
-            return msgspec.structs.replace(settings, depth=DEFAULTS.depth)
+            _log.warning("the queue %s keeps its depth of %s: %s", topic, before.depth, error)
+            return msgspec.structs.replace(settings, depth=before.depth)
         return settings
+
+    async def _has_cluster_default_depth(self, topic: str) -> bool:
+        """Whether `millpond queue defaults` gives this topic's groups the same depth as the gateway does."""
+        defaults = await (await self._cluster.client()).admin.queue_defaults()
+        patterns = [pattern for pattern in defaults if fnmatchcase(topic, pattern)]
+        return bool(patterns) and defaults[max(patterns, key=len)].depth == DEFAULTS.depth
 
     async def _configure_topic(self, topic: str, settings: Settings, changes: dict[str, Any]) -> None:
         """Apply `changes` to the queue's topic. Its other settings stay, since other tools may
@@ -286,6 +323,14 @@ class QueueAdmin:
             if owner is None and named != topic:
                 await (await self._cluster.client()).admin.list_queues(named)
             raise ValueError(f"dead_letter_topic: {chosen} belongs to the queue {owner or named}")
+
+
+def _has_gateway_defaults(group: QueueListing, stored: Settings) -> bool:
+    """Whether a group has its depth from a gateway. Brokers do not record who set a value, but a group that a
+    gateway created also has the catalog's retries and TTL, of which an operator may have changed one.
+    """
+    differing = _differing(group, stored.group_settings())
+    return "depth" not in differing and not differing >= {"retries", "ttl"}
 
 
 def _in_effect(

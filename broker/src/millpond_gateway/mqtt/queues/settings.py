@@ -113,6 +113,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """
         return bool(self.digests) or not HIDDEN.isdisjoint(self.chosen)
 
+    @property
+    def has_default_depth_with_binds(self) -> bool:
+        """Whether the queue has bindings, and still the default depth of a queue without them."""
+        return bool(self.binds) and "depth" not in self.chosen and self.depth == DEFAULTS.depth
+
     def sealed(self, topic: str) -> Settings:
         """Return a copy that has digests in place of the HIDDEN settings."""
         values = msgspec.structs.asdict(self.hidden)
@@ -241,9 +246,10 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     fields = {name: value for name, value in changes.items() if name not in more}
     fields |= {"more": settings.more | more, "chosen": settings.chosen | touched_by(changes)}
     made = msgspec.convert(msgspec.to_builtins(settings) | fields, Settings)
-    has_default_depth = "depth" not in made.chosen and made.depth == DEFAULTS.depth
-    if made.binds and has_default_depth:
+    if made.has_default_depth_with_binds:
         made = msgspec.structs.replace(made, depth=None)
+    elif settings.binds and not made.binds and made.depth is None and "depth" not in made.chosen:
+        made = msgspec.structs.replace(made, depth=DEFAULTS.depth)
     if made.more.get("fair") and made.order != "none":
         raise ValueError('fair: a queue with fair turns needs the order "none"')
     count = made.retries
