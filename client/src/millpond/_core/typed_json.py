@@ -124,7 +124,11 @@ class Json(Generic[T]):
             if b"[" in data and getattr(ctx, "field", None) == "key":
                 _check_no_set(value, "$")
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
-            raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
+            reason = str(error)
+            if "input_value=None" in reason:  # Pydantic writes NaN and infinity as null
+                with suppress(RecursionError):
+                    reason = next(_non_finite_floats(value, "$"), reason)
+            raise InvalidRecord(reason=f"the value does not fit {self._name}: {reason}") from None
         return data, read, is_equal
 
     def decode(self, data: bytes, _ctx: object = None, /) -> T:
@@ -212,6 +216,14 @@ def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
     for name, part in sent_parts.items():
         if name in read_parts:
             _check_nothing_lost(part, read_parts[name], f"{path}.{name}")
+
+
+def _non_finite_floats(value: Any, path: str) -> Iterator[str]:
+    """Yield an error message for each NaN or infinity in a value."""
+    if isinstance(value, float) and not math.isfinite(value):
+        yield f"JSON has no {value} - at `{path}`"
+    for name, part in _parts_of(value).items():
+        yield from _non_finite_floats(part, f"{path}.{name}")
 
 
 def _check_same_classes(sent: Any, read: Any, path: str) -> None:

@@ -146,3 +146,10 @@ def test_the_libraries_are_imported_only_when_used():
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     ).stdout
     assert not {"msgspec", "pydantic", "nanoarrow"} & set(loaded.split())
+
+
+@pytest.mark.parametrize("number", ["nan", "-inf"])
+def test_a_non_finite_float_in_a_pydantic_model_is_named(number):
+    model = pydantic.create_model("Reading", degrees=(list[float], ...))
+    with pytest.raises(InvalidRecord, match=rf"JSON has no {number} - at `\$.degrees.1`"):
+        Json(model).encode(model(degrees=[1.0, float(number)]))
