@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import millpond.sync
 from tests.support.cli import Cli
 
@@ -34,7 +36,7 @@ def test_a_group_is_listed_moved_and_deleted(cli: Cli) -> None:
     assert cli.text("consume", topic, "--group", topic) == ""
     assert (
         cli.text(*reset, "--shift", "-1").split()
-        == "PARTITION OLD-OFFSET NEW-OFFSET CHANGE 0 3 2 replays 1".split()
+        == "PARTITION OFFSET OLD-OFFSET CHANGE 0 2 3 replays 1".split()
     )
     assert cli.text("consume", topic, "--group", topic) == "c\n"
     assert "one of --to and --shift" in cli.refusal(*reset, status=2)
@@ -46,7 +48,7 @@ def test_a_group_is_listed_moved_and_deleted(cli: Cli) -> None:
     assert "--group excludes --partition" in cli.refusal(*both, status=2)
 
 
-def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli) -> None:
+def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli, caplog) -> None:
     topic = cli.topic()
     reset = ("group", "reset-offsets", topic, "--topic", topic, "--to")
     with millpond.sync.connect(cli.bootstrap) as client, client.producer() as producer:
@@ -65,3 +67,7 @@ def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli) -> None:
         assert "is in the future" in cli.refusal(*reset, "2200-01-01", status=2)
         assert "is a work queue" in cli.refusal(*reset[:2], "mailers", *reset[3:], "end")
         assert [each.committed for each in client.admin.describe_group(topic).offsets] == [1, 1]
+        assert b"repeat with" not in preview.stderr
+        assert b"has no offsets in" in cli.run(*reset[:4], cli.topic(), "--to", "end").stderr
+        client.admin.reset_offsets(topic, topic, to=datetime(2200, 1, 1, tzinfo=UTC))
+        assert "is in the future" in caplog.text

@@ -26,7 +26,8 @@ def follow_advice(cli: Cli, *words: str) -> list[str]:
     """Run a command and then those that it suggests. Return what it said it had left."""
     lines = cli.run(*words).stderr.decode().splitlines()
     for line in lines:
-        cli.run(*shlex.split(line.rpartition(": millpond ")[2]))
+        if command := line.partition(": millpond ")[2]:
+            cli.run(*shlex.split(command))
     return [line.removeprefix("millpond: ").partition(";")[0] for line in lines]
 
 
@@ -34,6 +35,12 @@ def test_trim_names_priorities_dead_letters_and_scheduled_messages(cli: Cli) -> 
     topic = mixed_topic(cli, scheduled=101)
     trim = ("topic", "trim", topic, "--before")
     assert b".high" not in cli.run(*trim, "-1d").stderr, "no record there is that old"
+    for narrower in (["-1d"], ["0"], ["end", "--dry-run"]):
+        follow_advice(cli, *trim, *narrower)  # deletes nothing
+    assert (
+        follow_advice(cli, *trim, "end", "--partition", "0")[0]
+        == "deleted 1 unfinished message of queue 'mailers'"
+    )
     assert follow_advice(cli, *trim, "end") == [
         f"not trimmed: 2 records in {topic}.high",
         f"not trimmed: 1 dead letter in {topic}.high.dlq",
@@ -50,7 +57,10 @@ def test_purge_names_unmatched_dead_and_scheduled_messages(cli: Cli) -> None:
         "not purged: 1 dead message",
         "not purged: 1 scheduled message",
     ]
-    assert follow_advice(cli, "queue", "purge", topic) == ["purged messages stay in the topic"]
+    assert follow_advice(cli, "queue", "purge", topic) == [
+        "not purged: 1 scheduled message",
+        "purged messages stay in the topic",
+    ]
 
 
 def test_delete_names_what_goes_with_the_topic_and_what_stays(cli: Cli) -> None:
@@ -65,8 +75,28 @@ def test_a_rejected_trim_deletes_nothing(cli: Cli) -> None:
     topic = cli.topic(partitions=2)
     cli.run("produce", topic, "--partition", "0", stdin=b"kept\n")
     assert f"{topic}-1 has no offset 1" in cli.refusal("topic", "trim", topic, "--before", "1")
-    assert "is in the future" in cli.refusal("topic", "trim", topic, "--before", "2200-01-01", status=2)
     assert cli.text("consume", topic) == "kept\n"
+    assert b"is in the future" in cli.run("topic", "trim", topic, "--before", "2200-01-01").stderr
+    assert cli.text("consume", topic) == ""
+
+
+def test_queue_commands_say_what_they_do_not_cover(cli: Cli) -> None:
+    topic = mixed_topic(cli, scheduled=0)
+    with (
+        millpond.sync.connect(cli.bootstrap) as client,
+        client.worker(topic, group="mailers", retries=2) as worker,
+    ):
+        assert worker.poll(timeout=30)
+        altered = cli.run("queue", "alter", topic, "--retries", "0s", "--ttl", "1h")
+    assert b" 0s " in altered.stdout
+    assert b"1 connected worker" in altered.stderr
+    replay = ("queue", "replay", topic, "--since")
+    notes = cli.run(*replay, "-1d").stderr
+    assert b"ttl of 3,600 s" in notes
+    assert b"keeps its 1 dead letter" in notes
+    assert "in the future" in cli.refusal(*replay, "2200-01-01", status=2)
+    assert f"part of the queue {topic};" in cli.refusal("queue", "retry", f"{topic}.high")
+    assert f"queue describe {topic}" in cli.run("group", "describe", "mailers").stderr.decode()
 
 
 def test_apply_asks_before_it_shortens_the_retention_of_a_prioritys_dead_letters(cli: Cli, tmp_path) -> None:

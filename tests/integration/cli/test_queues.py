@@ -80,7 +80,9 @@ def test_a_backlog_is_listed_retried_and_replayed(cli: Cli) -> None:
     assert cli.text("queue", "list", topic).splitlines()[1].split()[:3] == [topic, "mailers", "1"]
     assert cli.text("topic", "describe", topic).splitlines()[-1].split()[:3] == ["mailers", "queue", "1"]
     assert cli.text("queue", "retry", topic) == "retried 1 message\n"
-    assert cli.text("queue", "replay", topic, "--since", "-1h").splitlines() == [
+    replayed = cli.run("queue", "replay", topic, "--since", "-1h")
+    assert b"a redrive would run" in replayed.stderr
+    assert replayed.stdout.decode().splitlines() == [
         "1 finished message to replay, including any that were purged or are dead",
         "replayed 1 message",
     ]

@@ -203,7 +203,7 @@ def test_consume_begins_at_the_given_position(cli: Cli) -> None:
     assert consumed(cli, topic, "--from", "1970-01-01T00:00:06.5Z") == b"7\n8\n9\n"
     assert consumed(cli, topic, "--from", "-1h") == b""
     assert cli.json("topic", "trim", topic, "--before", "1970-01-01T00:00:08Z") == [
-        {"topic": topic, "partition": 0, "log_start": 8, "deleted": 8, "remaining": 2}
+        {"topic": topic, "partition": 0, "log_start": 8, "deleted": 8, "remaining": 2, "dry_run": False}
     ]
     assert consumed(cli, topic) == b"8\n9\n"
     assert (

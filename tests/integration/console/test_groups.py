@@ -64,6 +64,7 @@ def test_a_group_shows_its_members_and_its_lag_in_records_and_time(console, grou
     expect(rows(page)).to_contain_text(socket.gethostname())
     button(page, "Reset offsets").click()
     expect(dialog(page)).to_contain_text("Stop all members first")
+    expect(dialog(page)).to_contain_text("The group will read")
     expect(button(dialog(page), "Reset")).to_be_disabled()
 
 

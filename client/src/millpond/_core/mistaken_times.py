@@ -1,4 +1,4 @@
-"""Recognises a time that was given where an offset is expected."""
+"""Recognises a time that was given where an offset is expected, or that is in the future."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 
 _SECONDS: Final = range(1_100_000_000, 2**31 - 1)
 """The years 2004 to 2038. This leaves out the numbers that programs use for "the end": 10**9, 2**31 - 1."""
+_CLOCK_SKEW_SECONDS: Final = 60
 _DATES: Final = range(2004_01_01, 2100_01_01)
 
 
@@ -20,3 +21,8 @@ def time_resembling(offset: int) -> str | None:
         with suppress(ValueError):
             return f"{datetime.fromisoformat(str(offset)):%Y-%m-%d}"
     return None
+
+
+def is_future(position: object, now: datetime) -> bool:
+    """Whether a position is a time that is further ahead than clock skew explains."""
+    return isinstance(position, datetime) and position.timestamp() > now.timestamp() + _CLOCK_SKEW_SECONDS

@@ -325,17 +325,31 @@ class Admin(
         Priority topics, dead letters and scheduled messages are not trimmed.
         """
         deadline = self._connection.deadline(timeout)
+        topic, offsets = await self._plan_trim(name, before, partition, deadline)
+        return await calls.trim_topic(self._connection, topic, offsets, deadline)
+
+    async def _plan_trim(
+        self,
+        name: str,
+        before: int | datetime | str,
+        partition: int | None,
+        deadline: Deadline,
+        *,
+        dry_run: bool = False,
+    ) -> tuple[TopicView, dict[int, int]]:
+        """Return the topic, and the offset to which each partition is to be trimmed."""
         await catch_up(self._connection, deadline)
         topic = await self._connection.topic(name, deadline)
         numbers = _checked_partitions(topic, None if partition is None else [partition])
         if isinstance(before, int) and not isinstance(before, bool):
             offsets = dict.fromkeys(numbers, before)
-            if len(numbers) > 1:  # brokers check a partition only after they have trimmed the earlier ones
-                await self._check_all_reach(topic, before, deadline)
+            # Brokers check a partition only after they have trimmed the earlier ones.
+            if dry_run or len(numbers) > 1:
+                await self._check_all_reach(topic, numbers, before, deadline)
         else:
             found = await self._offsets_at(topic, numbers, before, deadline)
             offsets = {key.partition: offset for key, offset in found.items()}
-        return await calls.trim_topic(self._connection, topic, offsets, deadline)
+        return topic, offsets
 
     async def give_up_damaged(
         self, name: str, *, partition: int, timeout: Duration | None = None
@@ -560,9 +574,11 @@ class Admin(
                 raise
             return {}
 
-    async def _check_all_reach(self, topic: TopicView, offset: int, deadline: Deadline) -> None:
-        """Raise OffsetOutOfRange if the offset is past the high watermark of any partition."""
-        questions = [OffsetQuestion(topic, it, uncommitted=True) for it in range(len(topic.partitions))]
+    async def _check_all_reach(
+        self, topic: TopicView, numbers: Iterable[int], offset: int, deadline: Deadline
+    ) -> None:
+        """Raise OffsetOutOfRange if the offset is past the high watermark of any of these partitions."""
+        questions = [OffsetQuestion(topic, it, uncommitted=True) for it in numbers]
         for key, log in sorted((await list_offsets(self._connection, questions, deadline)).items()):
             if offset > log.high_watermark:
                 raise OffsetOutOfRange(

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
-from millpond._core.mistaken_times import time_resembling
+from millpond._core.mistaken_times import is_future, time_resembling
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
@@ -27,6 +29,8 @@ from millpond.wire.timestamps import milliseconds
 
 SHIFT_MAX: Final = 1 << 62
 """The cap on `shift`: more records than any log has, yet small enough for a request's field."""
+
+_log: Final = logging.getLogger("millpond")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -187,6 +191,13 @@ class GroupAdmin:
         reset = await self._reset(
             group, topic, to=to, shift=shift, partitions=partitions, dry_run=dry_run, timeout=timeout
         )
+        if not dry_run and is_future(to, datetime.fromtimestamp(time.time(), UTC)):
+            _log.warning(
+                "group %r was reset to %s, which is in the future: it skips its backlog in %s",
+                group,
+                to,
+                topic,
+            )
         return reset.new
 
     async def _reset(
@@ -350,10 +361,10 @@ def _check_not_a_time(to: object, topic: str, logs: Mapping[TopicPartition, Offs
     """Reject a time that was given as an offset: clamping it would skip every unread record."""
     if not isinstance(to, int) or any(to <= log.log_end for log in logs.values()):
         return
-    if time := time_resembling(to):
+    if moment := time_resembling(to):
         raise InvalidRequest(
             reason=f"offset {to} is past the end of {topic} and looks like a time, so nothing was changed;"
-            f" reset to the time {time}, or to 'end' to skip all records"
+            f" reset to the time {moment}, or to 'end' to skip all records"
         )
 
 

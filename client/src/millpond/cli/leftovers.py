@@ -1,4 +1,4 @@
-"""Describes what a trim or a purge has left, each part with the command that removes it."""
+"""Describes what a trim or a purge has left, and what a trim takes from queues."""
 
 from __future__ import annotations
 
@@ -18,24 +18,53 @@ if TYPE_CHECKING:
 
 SCHEDULED_MAX: Final = 1000
 """Scheduled messages are counted by listing them, so counting stops here."""
+COUNT_SECONDS: Final = 5.0
+"""How long counting unfinished messages may delay a trim."""
 
 
 async def report(leftovers: AsyncIterator[str]) -> None:
     """Print leftovers on standard error. The deletion has succeeded, so an error here is only a warning."""
     try:
         async for line in leftovers:
-            say(here(f"millpond: {line}{{b}}"))
+            say(here(f"millpond: {line}"))
     except MillpondError as error:
         say(f"millpond: could not check what else remains: {error}")
 
 
+async def unfinished_before(client: Client, topic: str, offsets: dict[int, int]) -> list[str]:
+    """Describe each queue's unfinished messages before these offsets. An error here is only a warning."""
+    from millpond._core.queue_topics import owner_of  # noqa: PLC0415 - `--help` does not need it
+    from millpond.wire.record import TopicPartition  # noqa: PLC0415 - likewise
+
+    owner = topic if topic.endswith(DEAD_LETTERS) else owner_of(topic, client.connection.view.topics)
+    ends = {TopicPartition(topic, number): offset for number, offset in offsets.items()}
+    deadline = client.connection.deadline(COUNT_SECONDS)
+    lines = []
+    try:
+        for queue in await client.admin.list_queues(owner, timeout=COUNT_SECONDS):
+            count = await client.admin._count_unfinished(queue.group, ends, deadline)  # noqa: SLF001 - no public call counts up to an offset
+            if count:
+                lines.append(f"{counted(count, 'unfinished message')} of queue {queue.group!r}")
+    except MillpondError as error:
+        say(f"millpond: could not check for unfinished messages of queues: {error}")
+    return lines
+
+
 async def after_trim(
-    client: Client, topic: str, before: int | datetime | Literal["end"]
+    client: Client,
+    topic: str,
+    before: int | datetime | Literal["end"],
+    partition: int | None = None,
+    *,
+    dry_run: bool = False,
 ) -> AsyncIterator[str]:
-    """Yield a line for each related topic with such records, and for scheduled messages."""
+    """Yield a line for each related topic with such records, and for scheduled messages.
+    A line suggests a command only if that deletes what the user has asked to delete in this topic.
+    """
     from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
 
     until = "end" if isinstance(before, int) else before  # an offset means nothing in another topic
+    suggests = partition is None and not isinstance(before, int) and not dry_run
     position = until.isoformat() if isinstance(until, datetime) else until
     known = client.connection.view.topics
     names = related_topics(topic, known)
@@ -46,8 +75,9 @@ async def after_trim(
         ends = await client.admin.list_offsets(name, at=until)
         if (count := sum(ends.values()) - sum(starts.values())) > 0:
             what = counted(count, "dead letter" if name.endswith(DEAD_LETTERS) else "record")
-            yield f"not trimmed: {what} in {name}; to delete: millpond topic trim {name} --before {position}"
-    async for scheduled in _scheduled(client, topic):
+            advice = f"; to delete: millpond topic trim {name} --before {position}{{b}}" if suggests else ""
+            yield f"not trimmed: {what} in {name}{advice}"
+    async for scheduled in _scheduled(client, topic, suggests_cancel=suggests and before == "end"):
         yield f"not trimmed: {scheduled}"
 
 
@@ -66,16 +96,19 @@ async def after_purge(
             continue  # they were counted, but not kept
         if count := getattr(queue, state):
             command = f"millpond queue purge {topic} --group {shlex.quote(group)} --state {state}"
-            yield f"not purged: {counted(count, f'{state} message')}; to discard: {command}"
-    async for scheduled in _scheduled(client, topic):
+            yield f"not purged: {counted(count, f'{state} message')}; to discard: {command}{{b}}"
+    async for scheduled in _scheduled(client, topic, suggests_cancel=is_whole):
         yield f"not purged: {scheduled}"
     if is_whole:
         command = f"millpond topic trim {topic} --before end"
-        yield f"purged messages stay in the topic; to delete all its records for every group: {command}"
+        yield f"purged messages stay in the topic; to delete all its records for every group: {command}{{b}}"
 
 
-async def _scheduled(client: Client, topic: str) -> AsyncIterator[str]:
+async def _scheduled(client: Client, topic: str, *, suggests_cancel: bool) -> AsyncIterator[str]:
     for name in (topic, *rate_topics_of(topic, client.connection.view.topics)):
         if count := len(await client.admin.list_scheduled(name, limit=SCHEDULED_MAX)):
             what = ("at least " if count == SCHEDULED_MAX else "") + counted(count, "scheduled message")
-            yield f"{what}; to cancel for every group: millpond scheduled cancel {name} --all"
+            if not suggests_cancel:
+                yield f"{what}; to list: millpond scheduled list {name}{{b}}"
+            else:
+                yield f"{what}; to cancel for every group: millpond scheduled cancel {name} --all{{b}}"

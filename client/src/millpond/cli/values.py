@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from millpond._core.mistaken_times import is_future
 from millpond.cli.output import say
 from millpond.cli.texts import LEVELS as LEVELS  # noqa: PLC0414 - commands import it from here
 from millpond.cli.texts import PORT_MAX as PORT_MAX  # noqa: PLC0414 - commands import it from here
@@ -34,7 +35,6 @@ TIMES: Final = (
 )
 """Part of the help of each command that accepts a time."""
 
-_CLOCK_SKEW_MAX: Final = timedelta(minutes=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NUMBER: Final = re.compile(r"\d*\.?\d+", re.ASCII)
 _DATE: Final = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])", re.ASCII)
@@ -129,13 +129,10 @@ def position(
     return convert
 
 
-def check_not_future(position: object, option: str) -> None:
-    """Raise BadParameter for a time in the future, which would skip or delete every record."""
-    if isinstance(position, datetime) and position > datetime.now(UTC) + _CLOCK_SKEW_MAX:
-        raise click.BadParameter(
-            f"{position.isoformat(timespec='seconds')} is in the future; for all records, write {option} end",
-            param_hint=option,
-        )
+def check_not_future(position: object, option: str, advice: str) -> None:
+    """Raise BadParameter for a time in the future."""
+    if is_future(position, datetime.now(UTC)):
+        raise click.BadParameter(f"the time is in the future; {advice}", param_hint=option)
 
 
 def settings_of(pairs: Iterable[str]) -> dict[str, str]:

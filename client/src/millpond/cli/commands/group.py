@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
 from millpond.cli.app import CommandGroup
+from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.readers import measure
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, check_not_future, position
-from millpond.errors import InvalidRequest
+from millpond.errors import InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
     from millpond.admin.groups import GroupDescription, GroupListing, HeldUp, _Reset
@@ -80,10 +84,20 @@ def describe(common: CommonOptions, group: str) -> None:
       millpond group describe billing -o json | jq '[.offsets[].lag_records] | add'
     """
 
-    async def work(client: Client) -> GroupDescription:
-        return await client.admin.describe_group(group)
+    async def work(client: Client) -> tuple[GroupDescription, list[str]]:
+        found = await client.admin.describe_group(group)
+        if not found.members and not found.offsets:
+            with suppress(MillpondError):  # the queues are only a hint
+                return found, [it.topic for it in await client.admin.list_queues() if it.group == group]
+        return found, []
 
-    found = with_client(common, work)
+    found, queue_topics = with_client(common, work)
+    for topic in queue_topics:
+        say(
+            here(
+                f"millpond: this group is a work queue; for its workers: millpond queue describe {topic}{{b}}"
+            )
+        )
     if common.as_objects:
         common.print_object(found.as_dict())
         return
@@ -127,6 +141,7 @@ def _describe_blocking_transaction(held_up: HeldUp) -> str:
 )
 @click.option("--shift", type=int, metavar="N", help="Continue N records later, or with -N earlier.")
 @click.option("--dry-run", is_flag=True, help="Print the offsets and change nothing. Members may be running.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation in a terminal.")
 @common
 def reset_offsets(
     common: CommonOptions,
@@ -137,11 +152,13 @@ def reset_offsets(
     to: int | datetime | Literal["beginning", "end"] | None,
     shift: int | None,
     dry_run: bool,
+    yes: bool,
 ) -> None:
     """Move the offsets of GROUP, to replay or skip records. Its members have to be stopped first.
 
     Prints the old and new offsets. An offset outside the log is moved to the log's beginning or end. A time
-    in the future is rejected, and so is an offset past the end that looks like a time.
+    in the future is rejected, and so is an offset past the end that looks like a time. In a terminal, it asks
+    for confirmation if the group has only read other topics.
 
     Examples:
       millpond group reset-offsets billing --topic orders --to beginning
@@ -150,9 +167,9 @@ def reset_offsets(
     """
     if (to is None) == (shift is None):
         raise click.UsageError("give one of --to and --shift")
-    check_not_future(to, "--to")
+    check_not_future(to, "--to", "to skip all records, write --to end")
 
-    async def work(client: Client) -> tuple[_Reset, list[str]]:
+    async def work(client: Client, *, dry_run: bool) -> tuple[_Reset, list[str]]:
         from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
 
         try:
@@ -168,18 +185,24 @@ def reset_offsets(
             raise
         return reset, related_topics(topic, client.connection.view.topics)
 
-    reset, related = with_client(common, work)
+    reset, related = with_client(common, partial(work, dry_run=True))
+    if reset.topics and topic not in reset.topics:
+        say(f"millpond: the group has no offsets in {topic}, only in {', '.join(sorted(reset.topics))}")
+        if not (dry_run or yes) and sys.stdin.isatty():
+            click.confirm(f"Set offsets in {topic}?", abort=True, err=True)
+    if not dry_run:
+        reset, related = with_client(common, partial(work, dry_run=False))
     rows = [(key.partition, reset.old[key], offset) for key, offset in reset.new.items()]
     if common.as_objects:
         for number, old, new in rows:
             row: dict[str, Any] = {"group": group, "topic": topic, "partition": number, "offset": new}
             common.print_object({**row, "dry_run": dry_run, "old_offset": old})
     else:
-        columns = ("PARTITION", "OLD-OFFSET", "NEW-OFFSET", "CHANGE")
-        print_table(columns, [(number, old, new, _describe_move(old, new)) for number, old, new in rows])
+        columns = ("PARTITION", "OFFSET", "OLD-OFFSET", "CHANGE")
+        print_table(columns, [(number, new, old, _describe_move(old, new)) for number, old, new in rows])
         if dry_run:
             print("dry run: nothing was changed")
-    _print_reset_notes(reset, topic, to, related)
+    _print_reset_notes(reset, to, related)
 
 
 def _describe_move(old: int | None, new: int) -> str | None:
@@ -188,15 +211,15 @@ def _describe_move(old: int | None, new: int) -> str | None:
     return f"skips {new - old:,}" if new > old else f"replays {old - new:,}"
 
 
-def _print_reset_notes(reset: _Reset, topic: str, to: object, related: list[str]) -> None:
+def _print_reset_notes(reset: _Reset, to: object, related: list[str]) -> None:
     """Say where a reset differs from what the user may expect."""
     if isinstance(to, int) and (clamped := sum(offset != to for offset in reset.new.values())):
         say(f"millpond: offset {to} is outside {counted(clamped, 'partition')}; using the nearest offset")
-    if reset.topics and topic not in reset.topics:
-        say(f"millpond: the group had no offsets in {topic}, only in {', '.join(sorted(reset.topics))}")
     for name in related:
         if name in reset.topics:
-            say(f"millpond: not reset: {name}, which the group also reads; repeat with --topic {name}")
+            # An offset or a shift means nothing in another topic.
+            advice = f"; repeat with --topic {name}" if isinstance(to, str | datetime) else ""
+            say(f"millpond: not reset: {name}, which the group also reads{advice}")
     if reset.members:
         say(f"millpond: stop the group's {counted(reset.members, 'active member')} before the reset")
 

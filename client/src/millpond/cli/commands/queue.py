@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import reduce
@@ -18,8 +19,8 @@ from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.records import json_of, json_of_headers
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.cli.values import MILLISECONDS, TIMES, Seconds, retries_of, time_of
-from millpond.errors import InvalidConfig
+from millpond.cli.values import MILLISECONDS, TIMES, Seconds, check_not_future, retries_of, time_of
+from millpond.errors import InvalidConfig, MillpondError
 
 if TYPE_CHECKING:
     from millpond.admin.activity import QueueFigures
@@ -70,7 +71,7 @@ _FILTERS: Final = _combine_options(
         "--since", callback=_parse_since, metavar="TIME", help="Only messages that are newer than this."
     ),
     click.option(
-        "--reason", metavar="TEXT", help="Only messages whose latest failure has this in its reason."
+        "--reason", metavar="TEXT", help="Only messages whose latest error contains TEXT (case-sensitive)."
     ),
 )
 _ID: Final = click.option(
@@ -121,7 +122,7 @@ def command() -> None:
     Examples:
       millpond queue ls
       millpond queue describe emails
-      millpond queue redrive emails --since -1h --reason "connection refused" --dry-run
+      millpond queue redrive emails --since -1h --reason ConnectionRefusedError --dry-run
     """
 
 
@@ -204,6 +205,8 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
 
     async def work(client: Client) -> tuple[list[QueueDescription], list[QueueFigures]]:
         groups = [group] if group else [each.group for each in await client.admin.list_queues(topic)]
+        if not groups and not common.as_objects:
+            print(_no_queue(client, topic))
         described = [await client.admin.describe_queue(topic, each) for each in groups]
         return described, [each for each in await _measure(common, client, topic) if each.group in groups]
 
@@ -213,7 +216,6 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
             common.print_object(each.as_dict())
         return
     if not found:
-        print(f"{topic} has no queue: no worker has connected yet")
         return
     columns = "GROUP READY LEASED WAITING DEAD EXPIRED OLDEST-SECONDS WORKERS PAUSED".split()
     print_table(
@@ -272,6 +274,8 @@ def _worker_row(member: Any) -> tuple[object, ...]:
 
 def _format_delays(delays: Iterable[float]) -> str:
     texts = [f"{delay:g}" for delay in delays]
+    if texts == ["0"]:
+        return "0s"  # `--retries 0` means none
     if len(texts) > DELAYS_SHOWN_MAX:
         return f"{','.join(texts[:3])},… ({len(texts)} in all)"
     return ",".join(texts) or "none"
@@ -306,9 +310,15 @@ def alter(
         raise click.UsageError("give at least one setting, such as --rate 50")
 
     async def work(client: Client, group: str) -> tuple[QueueListing, str | None]:
-        return await _change_with_webhook_secret(
+        altered = await _change_with_webhook_secret(
             changed, lambda: client.admin.alter_queue(topic, group, **changed, **dict.fromkeys(unset))
         )
+        if "retries" in changed:
+            with suppress(MillpondError):  # the change has succeeded
+                queue = await client.admin.describe_queue(topic, group, timeout=POLL_SECONDS)
+                if own := sum(member.retries is not None for member in queue.members):
+                    say(f"millpond: overridden by the retries set in {counted(own, 'connected worker')}")
+        return altered
 
     found, secret = _with_queue(common, topic, group, work)
     _print_settings(common, {(found.topic, found.group): found.settings}, secret)
@@ -409,7 +419,7 @@ def retry(
 
     Examples:
       millpond queue retry emails
-      millpond queue retry emails --reason "connection refused" --dry-run
+      millpond queue retry emails --reason ConnectionRefusedError --dry-run
     """
 
     async def work(client: Client, group: str) -> int:
@@ -439,10 +449,15 @@ def replay(
       millpond queue replay orders --since -1d --dry-run
       millpond queue replay orders --group ledger --since -1d
     """
+    start = since if isinstance(since, datetime) else datetime.fromtimestamp(min(since / 1000, 2**32), UTC)
+    check_not_future(start, "--since", "for the last hour, write --since -1h")
 
     def run(*, dry_run: bool) -> int:
         async def work(client: Client, group: str) -> int:
-            return await client.admin.replay(topic, group, since=since, dry_run=dry_run)
+            count = await client.admin.replay(topic, group, since=since, dry_run=dry_run)
+            if dry_run:
+                await _print_replay_notes(client, topic, group, start)
+            return count
 
         return int(_with_queue(common, topic, group, work))
 
@@ -456,10 +471,22 @@ def replay(
         count = run(dry_run=False)
         if count < previewed:
             say(
-                f"millpond: skipped {counted(previewed - count, 'message')}; a message that was purged in the"
-                " middle of the backlog can be replayed only after the workers have passed it"
+                f"millpond: skipped {counted(previewed - count, 'message')} that expired meanwhile, or that"
+                " were purged in the middle of the backlog and can be replayed once workers have passed them"
             )
     _print_count(common, topic, "replayed", count, dry_run=dry_run)
+
+
+async def _print_replay_notes(client: Client, topic: str, group: str, since: datetime) -> None:
+    age_s = (datetime.now(UTC) - since).total_seconds()
+    for queue in await client.admin.list_queues(topic):
+        if queue.group == group and (ttl := queue.settings.ttl) and ttl < age_s:
+            say(f"millpond: messages older than the queue's ttl of {ttl:,.10g} s are not replayed")
+    if dead := (await client.admin.describe_queue(topic, group)).dead:
+        say(
+            f"millpond: the queue keeps its {counted(dead, 'dead letter')};"
+            " a redrive would run replayed ones again"
+        )
 
 
 @command.command("redrive", epilog=TIMES)
@@ -477,7 +504,7 @@ def redrive(
 
     Examples:
       millpond queue redrive emails
-      millpond queue redrive emails --since -1h --reason "connection refused" --dry-run
+      millpond queue redrive emails --since -1h --reason ConnectionRefusedError --dry-run
       millpond queue redrive emails --id emails-0-17
     """
 
@@ -589,7 +616,7 @@ def _with_queue(
             return await work(client, group)
         groups = [each.group for each in await client.admin.list_queues(topic)]
         if not groups:
-            raise click.ClickException(f"{topic} has no queue, because no worker has connected yet")
+            raise click.ClickException(_no_queue(client, topic))
         if len(groups) > 1:
             raise click.ClickException(
                 f"{topic} has several queues: add --group {' or --group '.join(groups)}"
@@ -597,6 +624,17 @@ def _with_queue(
         return await work(client, groups[0])
 
     return with_client(common, named)
+
+
+def _no_queue(client: Client, topic: str) -> str:
+    """Explain why a topic has no queue."""
+    from millpond._core.queue_topics import owner_of  # noqa: PLC0415 - `--help` does not need it
+
+    if (owner := owner_of(topic, client.connection.view.topics)) != topic:
+        return (
+            f"{topic} is part of the queue {owner}; use {owner}, which covers all priorities and dead letters"
+        )
+    return f"{topic} has no queue: no worker has connected yet"
 
 
 _COLUMNS: Final = [it.upper().replace("_", "-") for it in {"order": None} | QueueSettings().as_dict()]

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from millpond._core.mistaken_times import is_future
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.cli.values import TIMES, check_not_future, position, settings_of
+from millpond.cli.values import TIMES, position, settings_of
 from millpond.wire.names import BROKER_ID_MAX, is_reserved_name
 
 if TYPE_CHECKING:
@@ -365,43 +366,63 @@ def give_up(common: CommonOptions, name: str, partition: int) -> None:
     help="The first offset or time to keep; `end` removes everything that can be read now.",
 )
 @click.option("--partition", type=click.IntRange(min=0), help="Trim only this partition.  [default: all]")
+@click.option("--dry-run", is_flag=True, help="Print what would be deleted, and change nothing.")
 @common
 def trim(
-    common: CommonOptions, name: str, before: int | datetime | Literal["end"], partition: int | None
+    common: CommonOptions,
+    name: str,
+    *,
+    before: int | datetime | Literal["end"],
+    partition: int | None,
+    dry_run: bool,
 ) -> None:
     """Delete the oldest records of the topic NAME, permanently.
 
     Prints the offset at which each partition begins now, and how many offsets were deleted and remain.
     Priority topics, dead letters and scheduled messages are not trimmed: the command names those that it
-    leaves, and how to remove them. A time in the future is rejected.
+    leaves. It also names the queues that lose unfinished messages.
 
     Examples:
       millpond topic trim orders --before 1000 --partition 0
-      millpond topic trim orders --before -7d
+      millpond topic trim orders --before -7d --dry-run
       millpond topic trim orders --before 2026-11-21T08:00:00Z
     """
-    check_not_future(before, "--before")
+    if is_future(before, datetime.now(UTC)):
+        say("millpond: --before is in the future, so it covers even the newest records")
 
     async def work(client: Client) -> None:
         old = await client.admin.describe_topic(name)
-        _print_trim(common, old, await client.admin.trim_topic(name, before=before, partition=partition))
+        deadline = client.connection.deadline(None)
+        _, starts = await client.admin._plan_trim(name, before, partition, deadline, dry_run=dry_run)  # noqa: SLF001 - the public call has no preview
+        unfinished = await leftovers.unfinished_before(client, name, starts)
+        if not dry_run:
+            starts = await client.admin.trim_topic(name, before=before, partition=partition)
+        _print_trim(common, old, starts, dry_run=dry_run)
+        for messages in unfinished:
+            say(f"millpond: {'would delete' if dry_run else 'deleted'} {messages}")
         if not is_reserved_name(name):
-            await leftovers.report(leftovers.after_trim(client, name, before))
+            await leftovers.report(leftovers.after_trim(client, name, before, partition, dry_run=dry_run))
 
     with_client(common, work)
 
 
-def _print_trim(common: CommonOptions, old: TopicDescription, log_starts: dict[int, int]) -> None:
+def _print_trim(
+    common: CommonOptions, old: TopicDescription, log_starts: dict[int, int], *, dry_run: bool
+) -> None:
     logs = dict(enumerate(old.partitions))
     rows = []
-    for number, start in sorted(log_starts.items()):
+    for number in sorted(log_starts):
+        start = log_starts[number]
         log = logs.get(number)
         deleted = remaining = None
         if log is not None and log.log_start is not None and log.high_watermark is not None:
+            start = max(start, log.log_start)
             deleted, remaining = start - log.log_start, max(0, log.high_watermark - start)
         rows.append({"partition": number, "log_start": start, "deleted": deleted, "remaining": remaining})
     if not common.as_objects:
         print_table(("PARTITION", "LOG-START", "DELETED", "REMAINING"), [list(row.values()) for row in rows])
+        if dry_run:
+            print("dry run: nothing was changed")
         return
     for row in rows:
-        common.print_object({"topic": old.name, **row})
+        common.print_object({"topic": old.name, **row, "dry_run": dry_run})

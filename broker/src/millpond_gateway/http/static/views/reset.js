@@ -46,19 +46,19 @@ export function Reset({ found, close }) {
   const [path, body, isInUse] = [url`/v1/groups/${found.group}/offsets`, bodyOf(form), found.members.length > 0];
   const asked = JSON.stringify(body);
   const { data, error } = useLoad(async (signal) => (
-    body && !isInUse ? { asked, ...(await api("POST", path, { body: { ...body, dry_run: true }, signal })) } : {}
-  ), [asked], { every: 0 });
+    body ? { asked, ...(await api("POST", path, { body: { ...body, dry_run: true }, signal })) } : {}
+  ), [asked, isInUse], { every: 0 });
   const changes = data?.asked === asked && !error ? data.changes : null;
   const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
   const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
-  return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes}
+  return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes || isInUse}
     submit=${(_, context) => apply(path, form.topic, changes, context)} done="The offsets are reset.">
-    ${isInUse ? html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first: they would overwrite the new offsets.<//>` : html`
-      <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
-      <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
-      <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />
-      ${INPUTS[form.target] && html`<${Field} key=${form.target} required ...${INPUTS[form.target]} ...${bound("amount")} />`}
-      ${error && html`<${Notice} tone="bad">${error.message}<//>`}
-      ${changes && html`<${Changes} changes=${changes} />`}`}
+    ${isInUse && html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first: they would overwrite the new offsets.<//>`}
+    <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
+    <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
+    <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />
+    ${INPUTS[form.target] && html`<${Field} key=${form.target} required ...${INPUTS[form.target]} ...${bound("amount")} />`}
+    ${error && html`<${Notice} tone="bad">${error.message}<//>`}
+    ${changes && html`<${Changes} changes=${changes} />`}
   <//>`;
 }
