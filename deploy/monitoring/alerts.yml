@@ -362,6 +362,14 @@ groups:
           summary: Group {{ $labels.group }} has had no workers on {{ $labels.topic }} for {{ $value }} days
           description: After 45 days of uptime, retention deletes messages that it has not handled.
 
+      - alert: MillpondQueueMessagesDeleted
+        expr: sum by (job, topic, group) (increase(millpond_queue_cut_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
+          summary: Retention deleted messages of {{ $labels.topic }} that {{ $labels.group }} had not finished
+          description: They were past the queue's ttl, the topic reached retention_bytes, or the queue is unused.
+
       - alert: MillpondDeadLettersExpire
         expr: max by (job) (millpond_trouble{kind="dead_letters_expire"}) > 0
         labels: {severity: warning}

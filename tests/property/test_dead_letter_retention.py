@@ -48,7 +48,11 @@ def test_an_upgrade_extends_the_default_retention_and_shortens_none():
             # As an older broker does, change only the topic itself.
             change = SetTopicConfig(topic_of(world, f"{topic}.dlq").topic_id, (setting,), ())
             await world.hosts[1].broker.change(change)
+        await reject(client, "sized", "normal", "high")
+        by_size = (("retention_ms", "-1"), ("retention_bytes", str(10**9)))
+        await world.hosts[1].broker.change(SetTopicConfig(topic_of(world, "sized.dlq").topic_id, by_size, ()))
         await asyncio.sleep(SEEN_SECONDS + 5)
+        assert topic_of(world, "sized.high.dlq").config.retention_ms == 30 * DAY_MS, "its only bound"
         for topic, retention_ms in (("short", 30 * DAY_MS), ("long", 900 * DAY_MS), ("forever", None)):
             assert topic_of(world, f"{topic}.high.dlq").config.retention_ms == retention_ms
             assert topic_of(world, f"{topic}.low.dlq").config.retention_ms == 2 * DAY_MS, "it was chosen"

@@ -7,7 +7,9 @@ from contextlib import suppress
 
 import pytest
 
-from millpond.errors import InvalidRequest
+from millpond._transport.retry import Retry
+from millpond.errors import BrokerNotReady, InvalidRequest, NotLeader, OperationTimeout
+from millpond.wire.errors import Outcome
 from tests.sim.cluster.script import play
 
 HOUR = 3600
@@ -102,4 +104,32 @@ def test_replay_rejects_queues_of_tasks():
             with pytest.raises(InvalidRequest, match="queue of tasks"):
                 await client.admin.replay(topic, group, since=LONG_AGO_MS)
 
+    play(scenario, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [NotLeader(topic="jobs", partition=1, outcome=Outcome.UNKNOWN), BrokerNotReady(reason="no lease")],
+)
+def test_a_replay_is_resent_only_if_it_reached_no_leader(monkeypatch, error):
+    real_call = Retry.call
+    errors = {0: NotLeader(topic="jobs", partition=0), 1: error}
+
+    async def call(retry, broker, service, method, request):
+        if method == "Change" and request.partition in errors:
+            raise errors.pop(request.partition)
+        return await real_call(retry, broker, service, method, request)
+
+    async def scenario(_world, client):
+        await client.admin.create_topic("jobs", partitions=2)
+        async with client.producer() as producer:
+            for partition in (0, 1):
+                await producer.send("jobs", b"%d" % partition, partition=partition)
+        await drain(client)
+        with pytest.raises(OperationTimeout, match="unknown in jobs-1 ") as raised:
+            await client.admin.replay("jobs", "g", since=LONG_AGO_MS)
+        assert not raised.value.retriable
+        assert await drain(client) == [b"0"]
+
+    monkeypatch.setattr(Retry, "call", call)
     play(scenario, brokers=1, voters=1)

@@ -286,7 +286,7 @@ _LOOKED_UP: Final = {
     "queue_delivered_total": "Messages of a work queue that this broker has given to workers, with repeats",
     "queue_delivered_within_total": "First deliveries, at most `le` seconds after the timestamp",
     "queue_deaths_total": "Messages that have failed for good at this broker, by reason",
-    "queue_cut_total": "Messages that retention_bytes deleted before they were settled",
+    "queue_cut_total": "Unfinished messages deleted by retention: ttl, retention_bytes or an unused queue",
     "queue_lost_total": "Unsettled offsets that were passed because their records are lost",
     "queue_redelivered_total": "Failed attempts that are followed by another one",
     "queue_streak_failed": "Failed attempts of a queue since at least half of its attempts last succeeded",

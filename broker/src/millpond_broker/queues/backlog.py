@@ -31,7 +31,7 @@ from millpond_broker.core.cluster.health_problems import HealthProblemKind, firs
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.dead_letter_retention import retention_extension
-from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.core.queues.settings import (
     QueueSettings,
@@ -75,6 +75,8 @@ class _CachedState(NamedTuple):
     leader: object
     table: LeaseTable
     read_at: float
+    first_read_at: float
+    """When this leader first read the state."""
     is_of_standby: bool = False
     """Whether it was read on a standby, whose promotion installs another state."""
 
@@ -157,7 +159,10 @@ class Backlogs:
         leader = self._partitions.find(topic_id, number).leader
         is_standby = self._metadata.image.role.is_standby
         table = await self._dispatchers.view(*place)
-        self._read[place] = _CachedState(leader, table, self._clock.monotonic(), is_standby)
+        now = self._clock.monotonic()
+        earlier = self._read.get(place)
+        first_read_at = earlier.first_read_at if earlier is not None and earlier.leader is leader else now
+        self._read[place] = _CachedState(leader, table, now, first_read_at, is_standby)
 
     async def _record_worker_activity(self) -> None:
         """Record in the metadata, once a day, that a group has workers, or had one since the last check.
@@ -296,7 +301,7 @@ class Backlogs:
             if state is None:
                 is_needed = True
             elif state.first_accepted(state.progress.head) < end:
-                if not self._are_expired(settings, state, partition, end):
+                if not self._are_expired(group, settings, state, partition, end):
                     is_needed = is_needed or not self._is_given_up(group, settings, partition, end)
                 behind.append((group, state))
         if is_cut or not is_needed:
@@ -305,13 +310,22 @@ class Backlogs:
         return is_needed
 
     def _are_expired(
-        self, settings: QueueSettings, state: LeaseTable, partition: Partition, end: int
+        self, group: str, settings: QueueSettings, state: LeaseTable, partition: Partition, end: int
     ) -> bool:
         """Whether the messages before `end` are past a queue's TTL, and none of them can be in use."""
         is_in_use = len(state.receipts) or len(state.letters) or any(it.held for it in state.workers.values())
-        if settings.ttl_ms is None or is_in_use:
+        if settings.ttl_ms is None or is_in_use or self._may_be_reclaimed(group, state, partition):
             return False
         return self._has_waited(partition, end, settings.ttl_ms)
+
+    def _may_be_reclaimed(self, group: str, state: LeaseTable, partition: Partition) -> bool:
+        """Whether workers of an earlier leader still have time to reclaim their messages (rule Q3)."""
+        if not state.awaits_earlier_workers:
+            return False
+        cached = self._read.get((group, partition.topic_id, partition.name.partition))
+        if cached is None:  # a dispatcher is running, and ends the wait itself
+            return True
+        return self._clock.monotonic() < cached.first_read_at + LEADER_LEASE_SECONDS + AWAY_SECONDS
 
     def _is_given_up(self, group: str, settings: QueueSettings, partition: Partition, end: int) -> bool:
         """Whether a queue is abandoned, and its messages before `end` have been warned of for long enough."""

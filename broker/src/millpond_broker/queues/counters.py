@@ -37,7 +37,7 @@ class QueueCounters:
     redelivered: int = 0
     """Attempts that failed and are followed by another one."""
     cut: int = 0
-    """Messages that `retention_bytes` deleted before they were settled."""
+    """Messages that retention deleted before they were settled (rule Q12)."""
     lost: OffsetSet = field(default_factory=OffsetSet)
     """Unsettled offsets whose records were given up, or went missing with their files."""
     delivered: int = 0

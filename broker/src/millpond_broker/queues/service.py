@@ -458,7 +458,7 @@ class WorkQueues:
                     dispatcher.counters.count_delivery(lease, now_ms - payload.add(lease.records))
                     # Each lease has its own batches. An older client fails all messages that come with an
                     # unreadable batch.
-                    leased[at] = Leased(0, lease, payload.pack())
+                    leased[at] = Leased(0, lease, payload.pack(), table.ttl_ms)
             if leased:
                 await call.answers(answers)
         except BaseException:  # the caller gets nothing: release the leases for other workers

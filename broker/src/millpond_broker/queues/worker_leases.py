@@ -197,5 +197,4 @@ class Leaser:
         self._credit.messages -= messages
         self._dispatcher.charge_rate_limit(messages)
         self._counters.count_delivery(lease, self._clock.now_ms() - sent_ms)
-        ttl_ms = table.settings.ttl_ms if table.has_letters else None  # dead letters do not expire
-        return Leased(self._handle, lease, data, ttl_ms or 0, is_fair(table))
+        return Leased(self._handle, lease, data, table.ttl_ms, is_fair(table))

@@ -7,6 +7,7 @@ These calls need no stream: a message is identified by its receipt (rule Q2). `r
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -18,6 +19,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import decode_batch, parse_batch
+from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
 from millpond.wire.header import parse_header
 from millpond.wire.record import NO_HEADERS, Record, TopicPartition
@@ -28,6 +30,8 @@ ATTEMPT_SECONDS: Final = 5.0
 """How long a leader may take to store a change and answer. By then the view has replaced a hung one."""
 POLL_SECONDS: Final = 20.0
 """The longest time for which one request asks a leader to wait for messages."""
+LEASE_SIZES: Final = (1, 16, 256)
+"""The minimum sizes of successive requests that find only expired messages, to skip a backlog quickly."""
 
 VERDICTS: Final = {
     "ack": pb.VERDICT_ACK,
@@ -74,15 +78,33 @@ async def receive(
 ) -> list[LeasedMessage] | None:
     """Lease up to `messages_max` messages of a partition for `lease` seconds; 0 uses the queue's setting.
 
-    Returns None if the leased offsets had no message, as those of an aborted transaction. More may follow.
+    Returns None if the leased offsets were expired or had no message, as in an aborted transaction. More may
+    follow.
     """
-    request = pb.ReceiveRequest(
-        **place.fields(),
-        messages_max=messages_max,
-        lease_ms=round(1000 * lease),
-        redriven_only=place.redriven_only,
-    )
-    response = await _call_leader(connection, place.partition, "Receive", request, deadline)
+    for size in LEASE_SIZES:
+        request = pb.ReceiveRequest(
+            **place.fields(),
+            messages_max=max(messages_max, size),
+            lease_ms=round(1000 * lease),
+            redriven_only=place.redriven_only,
+        )
+        response = await _call_leader(connection, place.partition, "Receive", request, deadline)
+        taken, unread = _read_leases(place, response)
+        unread += [Settlement(surplus.receipt, pb.VERDICT_RELEASE) for surplus in taken[messages_max:]]
+        if unread:
+            with suppress(MillpondError):  # if this fails, the offsets are leased again
+                await settle(connection, place.partition, unread, deadline)
+        if taken or not unread:
+            return taken[:messages_max]
+        if all(each.verdict != pb.VERDICT_EXPIRE for each in unread):
+            break
+    return None
+
+
+def _read_leases(
+    place: QueuePartition, response: pb.ReceiveResponse
+) -> tuple[list[LeasedMessage], list[Settlement]]:
+    """Return the messages to deliver, and the settlements of the other leased offsets."""
     taken: list[LeasedMessage] = []
     unread: list[Settlement] = []
     records: dict[int, Record[Any, Any]] = {}
@@ -92,17 +114,25 @@ async def receive(
             records, error = _decode_records(place.partition, leased.batches)
         for offset in range(leased.start, leased.end):
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
-            if offset in records:
+            if offset in records and _is_expired(records[offset], leased.ttl_ms):
+                unread.append(Settlement(receipt, pb.VERDICT_EXPIRE))
+            elif offset in records:
                 record = revived(records[offset]) if place.redriven_only else records[offset]
                 taken.append(LeasedMessage(record, receipt, leased.failures, leased.last))
             elif error:
                 unread.append(Settlement(receipt, pb.VERDICT_REJECT, reason=error))
             else:  # an offset without a record, as compaction leaves them, is done
                 unread.append(Settlement(receipt, pb.VERDICT_ACK))
-    if unread:
-        with suppress(MillpondError):  # if this fails, the offsets are leased again
-            await settle(connection, place.partition, unread, deadline)
-    return None if unread and not taken else taken
+    return taken, unread
+
+
+def _is_expired(record: Record[Any, Any], queue_ttl_ms: int) -> bool:
+    """Whether a message is past its queue's TTL or its own. Dead letters do not expire."""
+    now_ms = 1000 * time.time()
+    if queue_ttl_ms and record.timestamp + queue_ttl_ms <= now_ms:
+        return True
+    expires_ms = record.headers.get(EXPIRES) or b""
+    return expires_ms.isdigit() and float(expires_ms) <= now_ms and not record.topic.endswith(DEAD_LETTERS)
 
 
 def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, Record[Any, Any]], str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final
@@ -69,14 +70,15 @@ class QueueReruns(QueueContents):
     ) -> int:
         """Deliver a queue's finished messages again, in all priorities, from the first message that was sent
         at or after `since`. This includes purged, cancelled and dead messages, and those that a worker's
-        `start` skipped. Unfinished messages and other groups are not affected. The queue's `filter` and `ttl`
-        apply; with a filter, this call reads the messages.
+        `start` skipped. Unfinished messages and other groups are not affected. The replay goes back no
+        further than the queue's `ttl`. Its `filter` applies, for which this call reads the messages.
 
         A message that was purged or cancelled in the middle of the backlog is skipped until the workers have
         passed it, although `dry_run` counts it.
 
         Returns the number of messages; with `dry_run` nothing is changed. Raises UnknownTopic, UnknownGroup,
-        and InvalidRequest for a queue of tasks.
+        and InvalidRequest for a queue of tasks. After a timeout or failover, OperationTimeout names the
+        partitions whose outcome is unknown; repeating the call can then run messages twice.
         """
         if is_queue_of_app(topic) or celery_group_of(topic) == group:
             raise InvalidRequest(
@@ -88,6 +90,9 @@ class QueueReruns(QueueContents):
         connection, deadline = self._connection, wanted.deadline
         await catch_up(connection, deadline)  # a priority's topic may be new
         queue = await self._require_queue(topic, group, deadline)
+        if queue.settings.ttl and not topic.endswith(DEAD_LETTERS):
+            unexpired_ms = round(1000 * (time.time() - queue.settings.ttl))
+            wanted = wanted._replace(since_ms=max(since_ms, unexpired_ms))
         known = connection.view.topics
         keys = self._partitions_of(tiers(topic, known))
         starts = await self._start_offsets(keys, wanted)
@@ -103,9 +108,10 @@ class QueueReruns(QueueContents):
             for key in keys:
                 ranges[key] = await self._accepted(key, range(starts[key], ends[key]), matching, deadline)
             count = sum(end - start for parts in ranges.values() for start, end in parts)
-        if not dry_run:
-            return await calls.change(connection, group, ranges, deadline, reopen=True)
+        # This also waits out a failover, which the replay itself cannot do safely.
         unfinished = await self._count_unfinished(group, ends, deadline)
+        if not dry_run:
+            return await calls.replay(connection, group, ranges, deadline)
         older = await self._count_unfinished(group, starts, deadline)
         return max(0, count - (unfinished - older))
 

@@ -53,6 +53,8 @@ def retention_extension(image: MetadataImage, topic_id: bytes) -> SetTopicConfig
     main = _main_dead_letters(image, topic)
     if main is None:
         return None
+    if main.config.retention_bytes is not None and topic.config.retention_bytes is None:
+        return None  # copying the size limit could delete letters, and omitting it could fill the disk
     retention_ms = main.config.retention_ms
     if retention_ms is not None and retention_ms <= RETENTION_MS:
         return None

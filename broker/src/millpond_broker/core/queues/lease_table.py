@@ -403,6 +403,11 @@ class LeaseTable:
         return worker in self._holders.unlisted
 
     @property
+    def ttl_ms(self) -> int:
+        """The age at which messages expire, or 0 for never. Dead letters do not expire."""
+        return (self.settings.ttl_ms or 0) if self.has_letters else 0
+
+    @property
     def awaits_earlier_workers(self) -> bool:
         """Whether records are doubtful, and workers of an earlier leader may still come for them."""
         return bool(self.doubtful and self._holders.awaited)

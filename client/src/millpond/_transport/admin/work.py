@@ -13,10 +13,18 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.found_records import Stored, epoch_of
 from millpond._core.retry import Deadline
+from millpond._transport.channel import may_have_arrived
 from millpond._transport.connection import Connection
-from millpond._transport.retry import Answers, Retry
+from millpond._transport.retry import Answers, Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond.wire.errors import (
+    ClusterUnavailable,
+    MillpondError,
+    NotLeader,
+    OperationTimeout,
+    Outcome,
+    UnsupportedFormat,
+)
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.rate_topics import group_in
 from millpond.wire.record import TopicPartition
@@ -185,6 +193,65 @@ async def change(
         changed += sum(answer.reopened if reopen else answer.settled for answer in answers.values())
         waiting = {key: parts[RANGES_MAX:] for key, parts in waiting.items() if parts[RANGES_MAX:]}
     return changed
+
+
+async def replay(
+    connection: Connection,
+    group: str,
+    ranges: Mapping[TopicPartition, Sequence[tuple[int, int]]],
+    deadline: Deadline,
+) -> int:
+    """Reopen these offset ranges at most once, and return how many messages were reopened.
+
+    If it may have been applied in part, this raises an OperationTimeout that names the failed partitions.
+    """
+    counts: list[int] = []
+    errors: dict[TopicPartition, MillpondError] = {}
+    waiting = iter([(key, queue_request_fields(connection, group, key)) for key in ranges])
+    timeout_s = connection.left_s(deadline)
+
+    async def reopen() -> None:
+        for key, fields in waiting:
+            parts = [pb.OffsetRange(start=start, end=end) for start, end in ranges[key] if start < end]
+            try:
+                for start in range(0, len(parts), RANGES_MAX):
+                    request = pb.ChangeWorkRequest(**fields, reopen=parts[start : start + RANGES_MAX])
+                    counts.append(await _reopen_once(connection, key, request, deadline))
+            except MillpondError as error:
+                errors[key] = error
+
+    await asyncio.gather(*(reopen() for _ in range(AT_ONCE)))
+    if not errors:
+        return sum(counts)
+    cause = next(iter(errors.values()))
+    if not counts and all(error.outcome is Outcome.NOT_WRITTEN for error in errors.values()):
+        raise cause
+    names = ", ".join(f"{key.topic}-{key.partition}" for key in sorted(errors))
+    reason = (
+        f"its outcome is unknown in {names} ({cause}); any other partitions were replayed. Check the queue"
+        " before you repeat it, or messages may run twice"
+    )
+    elapsed_s = timeout_s - connection.left_s(deadline)
+    raise OperationTimeout(what="the replay", timeout=elapsed_s, reason=reason, retriable=False) from cause
+
+
+async def _reopen_once(
+    connection: Connection, key: TopicPartition, request: pb.ChangeWorkRequest, deadline: Deadline
+) -> int:
+    """Resend a request only if it reached no leader: workers may have finished its messages again."""
+    retry = Retry(connection, deadline, attempt_s=connection.left_s(deadline))
+    while True:
+        try:
+            response = await retry.call(leader_of(connection.view, key), QUEUES, "Change", request)
+        except MillpondError as error:
+            # A leader can fail with other transient errors while it stores the change.
+            is_interrupted = error.retriable and not isinstance(error, NotLeader | ClusterUnavailable)
+            if is_interrupted or may_have_arrived(error):
+                error.outcome = Outcome.UNKNOWN
+                raise
+            await retry.pause(error)
+        else:
+            return int(response.reopened)
 
 
 async def retry_now(
