@@ -222,7 +222,7 @@ async def lease(client, queue):
 @row("order")
 async def order(client, queue):
     await client.admin.alter_queue(*queue, order="strict")
-    assert await delivered(client) == [], "they are behind the jobs that wait for a retry"
+    assert set(await delivered(client)) == (READY if queue[0] == MAIN else set()), "an order is not copied"
 
 
 @row("fair")
@@ -258,17 +258,30 @@ def test_an_operation_or_setting_reaches_a_task_with_a_rate(operation, topic):
     play(partial(filled, operation, topic), 1, 1)
 
 
-def test_a_new_rate_topic_inherits_all_settings_but_those_that_were_set_on_it():
+def test_a_new_rate_topic_starts_with_the_settings_of_its_queue_and_can_opt_out():
     async def story(_world, client):
         await client.admin.set_queue_defaults("tasks.*", ttl=1000, depth=1000)
         await client.admin.create_topic(MAIN, partitions=1)
-        await client.admin.alter_queue(MAIN, MAIN, ttl=500, depth=50, fair="key")
+        await client.admin.alter_queue(MAIN, MAIN, ttl=500, depth=None, order="key", dead_letter=False)
         await client.admin.pause_queue(MAIN, MAIN)
         await enqueue(client, READY)
         assert await delivered(client) == []
-        await client.admin.alter_queue(RATED, RATED, depth=70, order="key")
+        await client.admin.set_queue_defaults("tasks.*", ttl=7)
         found = await settings(client)
-        assert (found.ttl, found.depth, found.order, found.fair) == (500, 70, "key", None)
+        assert (found.ttl, found.depth, found.dead_letter) == (500, None, False)
+        assert found.order != "key"
+        await client.admin.alter_queue(RATED, RATED, ttl=None, dead_letter=True)
+        await client.admin.resume_queue(RATED, RATED)
+        await client.admin.alter_queue(MAIN, MAIN, depth=70)
+        found = await settings(client)
+        assert (found.ttl, found.depth, found.dead_letter) == (None, 70, True)
+        assert set(await delivered(client)) == READY
+
+        other = f"{MAIN}.task-sms"
+        await client.admin.set_queue_defaults("*.task-sms", ttl=9)
+        await client.admin.create_topic(other, partitions=1)
+        found = (await client.admin.alter_queue(other, other)).settings
+        assert (found.ttl, found.depth) == (9, 70)
         assert not (await client.admin.alter_queue(RATED, "audit")).settings.paused
 
     play(story, 1, 1)

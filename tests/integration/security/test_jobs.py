@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from millpond import connect
 from millpond.errors import Forbidden
 from millpond.tasks import App
 
@@ -36,3 +37,28 @@ async def test_the_owner_lends_no_caller_its_rights(cluster):
             await job.acancel()
         await cluster.allow(("web", "read", "topic", QUEUE), ("web", "read", "group", QUEUE))
         assert await job.acancel() == "cancelled"
+
+
+@pytest.mark.parametrize("elsewhere", ["write", "view"])
+async def test_queue_operations_skip_rate_topics_that_the_caller_may_not_use(cluster, elsewhere):
+    address, rated = cluster.served.address, f"{QUEUE}.task-mail"
+    with closing(App("shop", bootstrap=address, token=await cluster.token("admin"))) as app:
+        await app.task(name="mail", rate=1)(lambda: None).aenqueue()
+        plain = app.task(name="plain")(lambda: None)
+        key = (await plain.aenqueue()).id.encode()
+        await plain.aenqueue()
+    await cluster.allow(
+        *(("ops", may, kind, QUEUE) for may in ("read", "administer") for kind in ("topic", "group"))
+    )
+    await cluster.allow(("ops", elsewhere, "topic", rated), ("ops", "view", "group", rated))
+    async with connect(address, token=await cluster.token("ops")) as client:
+        admin = client.admin
+        assert len(await admin.peek(QUEUE, QUEUE)) == (3 if elsewhere == "view" else 2)
+        assert (await admin.scan_queue(QUEUE, QUEUE, state="ready")).items
+        assert (await admin.trace(QUEUE, key=key)).topic == QUEUE
+        assert await admin.find_message(QUEUE, QUEUE, key=key)
+        assert await admin.cancel_message(QUEUE, QUEUE, key=key)
+        assert await admin.retry_now(QUEUE, QUEUE) == await admin.redrive(QUEUE, QUEUE) == 0
+        assert await admin.purge(QUEUE, QUEUE) == 1
+        await admin.delete_queue(QUEUE, QUEUE)
+        assert (await admin.describe_queue(rated, rated)).ready == 1

@@ -38,7 +38,6 @@ from millpond_broker.core.queues.settings import (
     day_of,
     is_dead_letter_topic,
     queue_topic,
-    queues_of,
     settings_of,
 )
 from millpond_broker.metadata.proposer import Proposing
@@ -400,7 +399,7 @@ class Backlogs:
             return
         main = queue_topic(image, topic_id, "")
         if main is not None:
-            yield from queues_of(image, main).items()
+            yield from main.queues.items()
 
     # --- depth ----------------------------------------------------------------------------------------
 
@@ -442,7 +441,7 @@ class Backlogs:
         limited = {
             topic_id
             for topic_id, topic in image.topics.items()
-            if any(settings.depth for settings in queues_of(image, topic).values())
+            if any(settings.depth for settings in topic.queues.values())
         }
         if not limited:
             return limits_by_topic
@@ -458,7 +457,7 @@ class Backlogs:
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [
                 _DepthLimit(group, settings.depth, parts, partitions, settings.filter)
-                for group, settings in queues_of(image, image.topics[main_id]).items()
+                for group, settings in image.topics[main_id].queues.items()
                 if settings.depth is not None
             ]
             limits_by_topic |= dict.fromkeys(topic_ids, limits)

@@ -168,10 +168,6 @@ class Dispatchers:
         """Keep what the group's next dispatcher in this leadership of a partition needs to know."""
         self._handovers.setdefault(leader, {})[group] = handover
 
-    def settings_of(self, topic_id: bytes, group: str) -> QueueSettings:
-        """Return the settings that a dispatcher of this queue applies."""
-        return self._settings(topic_id, group)
-
     def follow_settings(self) -> None:
         """Have every dispatcher apply its queue's settings. To be called with each new image."""
         for dispatcher in self._running.values():

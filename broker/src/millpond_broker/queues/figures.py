@@ -146,7 +146,6 @@ class QueueCensus:
             # A queue that was deleted and created again may have equal settings, but `main.queues` is then
             # another object. The stamp keeps that object alive, so that its id is not reused.
             stamp = partition.leader, bounds, counters and counters.runs, id(main.queues), main.queues
-            stamp += (self._dispatchers.settings_of(main.topic_id, group),)  # a rate topic inherits some
             if known is not None and known.stamp == stamp:
                 changes_with_time = known.description.waiting  # such messages become ready
                 lacks_demand = with_demand and known.demand is None

@@ -8,7 +8,7 @@ requests through `QueueRegistry.ask`. Administrators change and delete queues th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -20,6 +20,7 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
+from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
 from millpond_broker.core.groups.state import WORKERS
@@ -34,6 +35,12 @@ from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.metadata.queues import check_not_compacted
 from millpond_broker.core.queues.machine import DeleteProgress, Key, Loaded, LoadProgress
 from millpond_broker.core.queues.messages import Answer, Request
+from millpond_broker.core.queues.rate_topics import (
+    WEBHOOK_KEYS,
+    copy_command,
+    differing_keys,
+    initial_settings,
+)
 from millpond_broker.core.queues.settings import (
     DEFAULTS,
     QueueSettings,
@@ -54,7 +61,6 @@ REFUSED: Final = {
     "since": "is set by brokers",
 }
 """The settings that administrators may not put, each with the reason that they are given."""
-WEBHOOK_KEYS: Final = frozenset(("webhook", "webhook_secret"))
 
 
 class QueueRegistry:
@@ -101,7 +107,35 @@ class QueueRegistry:
                 # Before feature level 4, a consumer group and a queue could share a name. Such a queue stays.
                 if not has_begun:
                     raise
-            await self._metadata.propose(SetQueue(topic.topic_id, group, (self._seen_today_setting,)))
+            await self._store(topic, group, dict([self._seen_today_setting]))
+
+    async def _store(
+        self, topic: TopicImage, group: str, put: Mapping[str, str], unset: Sequence[str] = ()
+    ) -> None:
+        """Change or create a queue. A new rate topic gets its queue's settings in the same command."""
+        image = self._metadata.image
+        is_new = group not in image.topics.get(topic.topic_id, topic).queues
+        initial = initial_settings(image, topic, group)
+        given = {*put, *unset}
+        if is_new:
+            keys = differing_keys(new_settings(image.queue_defaults, topic.name), initial) - given
+            copy = copy_command(image, topic, group, keys)
+            put = {key: text for key, text in copy.set if key not in given} | dict(put)
+            unset = [*unset, *set(copy.unset) - given]
+        await self._metadata.propose(
+            SetQueue(topic.topic_id, group, tuple(put.items()), tuple(sorted(unset)))
+        )
+        if is_new:  # a concurrent change of the main queue may have missed it
+            latest = initial_settings(self._metadata.image, topic, group)
+            await self._copy_to(topic.name, group, differing_keys(initial, latest) - given)
+
+    async def _copy_to(self, name: str, group: str, keys: Iterable[str]) -> None:
+        """Copy these settings from its queue to a rate topic that is registered (rule J18)."""
+        with suppress(UnknownTopic):  # it was deleted meanwhile
+            topic = self._find_topic(name)
+            command = copy_command(self._metadata.image, topic, group, keys)
+            if group in topic.queues and (command.set or command.unset):
+                await self._metadata.propose(command)
 
     @property
     def _seen_today_setting(self) -> tuple[str, str]:
@@ -136,7 +170,7 @@ class QueueRegistry:
         Raises UnknownTopic, UnknownGroup, InvalidConfig, and InvalidRequest for the name of a consumer group.
         """
         topic = self._find_topic(name)
-        defaults = new_settings(self._metadata.image.queue_defaults, topic.name)
+        defaults = initial_settings(self._metadata.image, topic, group)
         current = topic.queues.get(group, defaults)
         put = over_fallbacks(defaults, current, put, unset, fallbacks)
         self._validate_settings(current, put, unset)
@@ -148,7 +182,10 @@ class QueueRegistry:
                 raise UnknownGroup(group=group)
             check_not_compacted(self._metadata.image, topic, group)
             await self._await_coordinator(self._queues.ask(ClaimName(group, WORKERS)))
-        await self._metadata.propose(SetQueue(topic.topic_id, group, tuple(settings), tuple(sorted(unset))))
+        await self._store(topic, group, dict(settings), unset)
+        if group == topic.name:
+            for rated in rate_topics_of(group, self._metadata.image.topic_ids):
+                await self._copy_to(rated, rated, (*put, *unset))
         image = self._metadata.image
         return image.topics.get(topic.topic_id, topic), image.version
 

@@ -18,7 +18,7 @@ from typing import Final
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.queues.pending_changes import Death
-from millpond_broker.core.queues.settings import QueueSettings, queue_topic, settings_of
+from millpond_broker.core.queues.settings import QueueSettings, queue_topic
 from millpond_broker.core.queues.webhook import Dead, Network, body, signature
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
@@ -85,7 +85,7 @@ class Webhooks:
     def died(self, partition: Partition, group: str, deaths: Sequence[Death]) -> None:
         """Queue a notification about messages of a group that have failed permanently."""
         topic = queue_topic(self._metadata.image, partition.topic_id, group)
-        if topic is None or not self._settings_of(topic, group).webhook:
+        if topic is None or not _has_webhook(topic, group):
             return
         place = topic.topic_id, group
         notice = self._waiting.setdefault(place, _Notice())
@@ -115,12 +115,9 @@ class Webhooks:
         """Return the topic's name and the queue's current settings; None if the queue has no webhook."""
         topic_id, group = place
         topic = self._metadata.image.topics.get(topic_id)
-        if topic is None or not self._settings_of(topic, group).webhook:
+        if topic is None or not _has_webhook(topic, group):
             return None
-        return topic.name, self._settings_of(topic, group)
-
-    def _settings_of(self, topic: TopicImage, group: str) -> QueueSettings:
-        return settings_of(self._metadata.image, topic.topic_id, group)
+        return topic.name, topic.queues[group]
 
     async def _deliver(self, place: Place, notice: _Notice) -> None:
         """Send one request, with retries. The retries start over if the address or the secret changes."""
@@ -173,6 +170,10 @@ class Webhooks:
         if 200 <= status < 300:
             return None
         return f"the answer has status {status}"
+
+
+def _has_webhook(topic: TopicImage, group: str) -> bool:
+    return group in topic.queues and bool(topic.queues[group].webhook)
 
 
 def _url_and_secret(settings: QueueSettings) -> tuple[str, str]:

@@ -21,7 +21,8 @@ from millpond_broker.core.access.disclosure import OF_SETTINGS
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import SetBalancing
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
-from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, queues_of, shown_pairs
+from millpond_broker.core.queues.rate_topics import main_settings
+from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, shown_pairs
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
 from millpond_broker.rpc.gate import meter, sees, sees_cluster, sees_group, visible_metadata
@@ -240,13 +241,11 @@ class AdminService:
 def _queue_message(image: MetadataImage, topic: TopicImage, group: str) -> admin_pb2.Queue:
     stored = topic.queues.get(group, DEFAULTS)  # the queue may have been deleted again
     shown = _shown_settings(stored, topic.name, group)
-    if (main := main_topic_of(group)) is not None:
-        # An inherited secret is shown only to callers who may see it in the main topic.
-        effective = queues_of(image, topic).get(group, DEFAULTS)
-        visible = {*shown.items(), *_shown_settings(effective, main, main).items()}
-        shown = dict(
-            pair for pair in _shown_settings(effective, topic.name, group).items() if pair in visible
-        )
+    if (source := main_settings(image, topic, group)) is not None:
+        # A copied secret is shown only to callers who may see it in the main topic.
+        main = main_topic_of(group)
+        hidden = set(shown_pairs(source)) - _shown_settings(source, main, main).items()
+        shown = dict(pair for pair in shown.items() if pair not in hidden)
     return admin_pb2.Queue(topic=topic.name, group=group, settings=shown)
 
 

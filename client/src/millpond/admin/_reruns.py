@@ -48,7 +48,9 @@ class QueueReruns(QueueContents):
         call for the rest. Raises UnknownTopic, UnknownGroup, and InvalidRequest if the queue is ordered and
         has workers: stop them first.
         """
-        wanted = self._make_filter(group, since, reason, id, limit=None, timeout=in_seconds(timeout))
+        wanted = self._make_filter(
+            group, since, reason, id, limit=None, timeout=in_seconds(timeout), changes=not dry_run
+        )
         await catch_up(self._connection, wanted.deadline)  # a priority's topic may be new
         waiting = await self._find_messages(topic, ("waiting",), wanted)
         failed = [found for found in waiting if found.listed.failures and found.listed.due]

@@ -27,6 +27,7 @@ from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.queue_access import Access, is_permitted
 from millpond._transport.admin.work import Listed
 from millpond.admin.queues import Order, QueueAdmin, QueueListing
 from millpond.consumer import Consumer, Isolation
@@ -136,6 +137,8 @@ class _MessageFilter(NamedTuple):
     deadline: Deadline
     after: Mapping[TopicPartition, int] = MappingProxyType({})
     """The offset at which the search starts in each partition."""
+    access: Access = "view"
+    """Rate topics are included only if the caller has this access to them."""
 
     def matches(self, message_id: str, reason: str) -> bool:
         """Whether a message has the requested id and reason. The time is checked elsewhere."""
@@ -165,7 +168,7 @@ class QueueContents(QueueAdmin):
         suffix = None if priority is None else companion("", priority)
         deadline = self._connection.deadline(timeout)
         queue = await self._require_queue(topic, group, deadline)
-        roots = await self._root_topics(topic, group, deadline)
+        roots = await self._root_topics(topic, group, deadline, "describe")
         known = self._connection.view.topics
         counted = [
             name for root in roots for name in tiers(root, known) if suffix in (None, name.removeprefix(root))
@@ -234,7 +237,8 @@ class QueueContents(QueueAdmin):
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
         await self._require_queue(topic, group, deadline)
-        names = await self._tiers_of(topic, group, deadline)
+        roots = await self._root_topics(topic, group, deadline, "change")
+        names = [name for root in roots for name in tiers(root, self._connection.view.topics)]
         keys = self._partitions_of((*names, *dead_letters_of(names, self._connection.view.topics)))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         if members := _merge_workers(found.values()):
@@ -242,7 +246,7 @@ class QueueContents(QueueAdmin):
             more = f" and {len(members) - NAMED_MAX} more" if len(members) > NAMED_MAX else ""
             raise GroupNotEmpty(group=group, members=f"{some}{more}")
         # The main topic comes last, so that an interrupted call can be repeated.
-        for root in reversed(await self._root_topics(topic, group, deadline)):
+        for root in reversed(roots):
             await settings.delete_queue(self._connection, root, group_in(root, group), deadline)
 
     async def peek(
@@ -335,7 +339,9 @@ class QueueContents(QueueAdmin):
         UnknownGroup.
         """
         timeout = in_seconds(timeout)
-        wanted = self._make_filter(group, since, reason, id, limit=limit, timeout=timeout)
+        wanted = self._make_filter(
+            group, since, reason, id, limit=limit, timeout=timeout, changes=not dry_run
+        )
         if key is not None:
             if (since, reason, limit, id) != (None, None, None, None):
                 raise InvalidConfig(key="key", reason="cannot be combined with since, reason, limit or id")
@@ -366,7 +372,9 @@ class QueueContents(QueueAdmin):
         UnknownGroup.
         """
         timeout = in_seconds(timeout)
-        wanted = self._make_filter(group, since, reason, id, limit=limit, timeout=timeout)
+        wanted = self._make_filter(
+            group, since, reason, id, limit=limit, timeout=timeout, changes=not dry_run
+        )
         if state is None and (reason, id, limit) == (None, None, None):
             return await self._purge_all(topic, wanted, dry_run=dry_run)
         states = STATES[:-1] if state is None else (_checked_state(state),)
@@ -378,7 +386,7 @@ class QueueContents(QueueAdmin):
         group = wanted.group
         deadline = wanted.deadline
         queue = await self._require_queue(topic, group, deadline)
-        keys = self._partitions_of(await self._tiers_of(topic, group, deadline))
+        keys = self._partitions_of(await self._tiers_of(topic, group, deadline, wanted.access))
         if queue.settings.filter:
             await calls.wait_for_filter(self._connection, group, keys, deadline)
         starts = await self._start_offsets(keys, wanted)
@@ -448,6 +456,7 @@ class QueueContents(QueueAdmin):
         *,
         limit: int | None,
         timeout: float | None,
+        changes: bool = False,
     ) -> _MessageFilter:
         if message_id is not None and place_of(message_id) is None:
             raise InvalidConfig(
@@ -456,7 +465,9 @@ class QueueContents(QueueAdmin):
         if limit is not None and limit < 1:
             raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
         since_ms = None if since is None else milliseconds(since, "since")
-        return _MessageFilter(group, since_ms, reason, message_id, limit, self._connection.deadline(timeout))
+        deadline = self._connection.deadline(timeout)
+        access: Access = "change" if changes else "view"
+        return _MessageFilter(group, since_ms, reason, message_id, limit, deadline, access=access)
 
     async def _require_queue(self, topic: str, group: str, deadline: Deadline) -> QueueListing:
         check_group_name(group)
@@ -465,17 +476,22 @@ class QueueContents(QueueAdmin):
                 return queue
         raise UnknownGroup(group=group)
 
-    async def _root_topics(self, topic: str, group: str, deadline: Deadline) -> list[str]:
-        """Return a queue's main topic, and then the rate topics whose groups the caller may see."""
+    async def _root_topics(
+        self, topic: str, group: str, deadline: Deadline, access: Access = "view"
+    ) -> list[str]:
+        """Return a queue's main topic, and then the rate topics to which the caller has this access."""
         if not (self._includes_rate_topics and group == topic and is_queue_of_app(topic)):
             return [topic]
         await catch_up(self._connection, deadline)  # a rate topic may be new
         listed = await settings.list_queues(self._connection, deadline)
         names = {queue.topic for queue in listed.queues if queue.group == queue.topic}
-        return [topic, *rate_topics_of(topic, names & self._connection.view.topics.keys())]
+        rated = rate_topics_of(topic, names & self._connection.view.topics.keys())
+        return [topic, *[it for it in rated if await is_permitted(self._connection, it, access, deadline)]]
 
-    async def _tiers_of(self, topic: str, group: str, deadline: Deadline) -> list[str]:
-        roots = await self._root_topics(topic, group, deadline)
+    async def _tiers_of(
+        self, topic: str, group: str, deadline: Deadline, access: Access = "view"
+    ) -> list[str]:
+        roots = await self._root_topics(topic, group, deadline, access)
         return [name for root in roots for name in tiers(root, self._connection.view.topics)]
 
     async def _queue_with_key(
@@ -515,7 +531,7 @@ class QueueContents(QueueAdmin):
         `letters_only`: search only the dead-letter topics.
         """
         await self._require_queue(topic, wanted.group, wanted.deadline)
-        names = await self._tiers_of(topic, wanted.group, wanted.deadline)
+        names = await self._tiers_of(topic, wanted.group, wanted.deadline, wanted.access)
         known = self._connection.view.topics
         found = []
         for state in states:

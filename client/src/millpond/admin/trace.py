@@ -287,8 +287,8 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
     async def _find_newest_with_key(self, topic: str, key: bytes, deadline: Deadline) -> Stored:
         """Return the newest message with this key. Raises InvalidRequest if there is none."""
         await self._connection.topic(topic, deadline)
+        names = await self._tiers_of(topic, topic, deadline)
         known = self._connection.view.topics
-        names = [name for root in (topic, *rate_topics_of(topic, known)) for name in tiers(root, known)]
         own = [TopicPartition(name, known[name].partition_for(key)) for name in names]
         # If the key is not where it hashes to, its producer may have chosen the partition, or the topic has
         # grown since.

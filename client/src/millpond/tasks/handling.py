@@ -34,7 +34,7 @@ from millpond.tasks.body import outcome_of_error
 from millpond.tasks.context import Current
 from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
-from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
+from millpond.wire.errors import InvalidArguments, InvalidRequest, MillpondError, UnknownTask
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.trace_context import TraceContext
 
@@ -55,19 +55,22 @@ def _take(lease: Lease, slot: KeyLimit) -> bool:
     return slot.slots is None or lease.take_slot(slot.slots, slot.key)
 
 
-def _limit_with_rate(task: Task[Any, Any], call: TaskCall, rate: float) -> KeyLimit | None:
-    """Return the limit of a job whose task has a global rate. Raises InvalidArguments.
+def _take_limits(lease: Lease, task: Task[Any, Any], call: TaskCall) -> bool:
+    """Take what a job needs to start. False: its message has gone back to wait. Raises InvalidArguments.
 
-    Brokers apply that rate to the task's rate topic. A job from before the rate is in the main topic, and
+    Brokers apply a global rate to the task's rate topic. A job from before the rate is in the main topic, and
     needs a token (rule J18). A message can wait for only one key, so all such jobs share the key of a bare
     `limit`, which is stricter than a limit by key.
     """
     slot = task.slot_of(call)
-    if call.lane != call.queue:
-        return slot
-    first_name = (*task.info.aliases, task.name)[0]
-    key = key_of(task.info, "all", b"{}", first_name)
-    return KeyLimit(None if slot is None else slot.slots, key, min(max(rate, RATE_MIN), RATE_MAX))
+    rate = task.settings.info.rate
+    if rate is not None and call.lane == call.queue:
+        first_name = (*task.info.aliases, task.name)[0]
+        key = key_of(task.info, "all", b"{}", first_name)
+        slots = None if slot is None else slot.slots
+        with suppress(InvalidRequest):  # an ordered queue has no tokens, so its backlog runs without the rate
+            return lease.take_token(min(max(rate, RATE_MIN), RATE_MAX), key, slots)
+    return slot is None or _take(lease, slot)
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
@@ -139,17 +142,14 @@ async def attempt(
 
     # Find the task, and take what its job needs: a slot of its limit, and places in this worker.
     task = app.find_task(call.task)
-    slot = None
     outcome = None  # set early if this release cannot run the job
     try:
         if task is None:
             raise UnknownTask(task=call.task)
-        rate = task.settings.info.rate
-        slot = task.slot_of(call) if rate is None else _limit_with_rate(task, call, rate)
+        if not _take_limits(lease, task, call):
+            return None
     except (UnknownTask, InvalidArguments) as error:
         outcome = outcome_of_error("unfit", error)
-    if slot is not None and not _take(lease, slot):
-        return None
     may_enter = enter is None or task is None or await enter(task)
     if not may_enter:
         return None

@@ -12,16 +12,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import FAIR_LEVEL, is_fair_option
 from millpond.wire.filters import FILTER_LEVEL, parse_filter
-from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
 if TYPE_CHECKING:  # the metadata contain these settings
@@ -89,46 +87,14 @@ class QueueSettings:
 
 
 DEFAULTS: Final = QueueSettings()
-_NOT_INHERITED: Final = ("seen_day", "since")
-_INHERITED_TOGETHER: Final = (("order", "fair"), ("webhook", "webhook_secret"))
 
 
 def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSettings:
-    """The settings of a group on a topic; the defaults if it has none. Rate topics inherit some."""
+    """The settings of a group on a topic; the defaults if it has none."""
     topic = queue_topic(image, topic_id, group)
     if topic is None:
         return DEFAULTS
-    own = topic.queues.get(group, DEFAULTS)
-    main = main_topic_of(group) if group == topic.name else None
-    if main is None or main not in image.topic_ids:
-        return own
-    of_main = image.topics[image.topic_ids[main]].queues.get(main)
-    if of_main is None:
-        return own
-    return _inherited(own, of_main, new_settings(image.queue_defaults, main))
-
-
-def queues_of(image: MetadataImage, topic: TopicImage) -> Mapping[str, QueueSettings]:
-    """Return `topic.queues`, including the settings that a rate topic inherits."""
-    if topic.name not in topic.queues:
-        return topic.queues
-    return {**topic.queues, topic.name: settings_of(image, topic.topic_id, topic.name)}
-
-
-@lru_cache(maxsize=1024)  # dispatchers ask often, and skip their work if they get the same object
-def _inherited(own: QueueSettings, of_main: QueueSettings, initial: QueueSettings) -> QueueSettings:
-    """Return a rate topic's settings: its queue's, except those that were set on the rate topic (rule J18).
-
-    `initial` has the defaults with which both were created, so its values do not count as set.
-    """
-    names = {field.name for field in fields(QueueSettings)}
-    kept = {
-        name for name in names if getattr(own, name) not in (getattr(DEFAULTS, name), getattr(initial, name))
-    }
-    for pair in _INHERITED_TOGETHER:
-        if not kept.isdisjoint(pair):
-            kept.update(pair)
-    return replace(of_main, **{name: getattr(own, name) for name in (*kept, *_NOT_INHERITED)})
+    return topic.queues.get(group, DEFAULTS)
 
 
 def effective_settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSettings:
