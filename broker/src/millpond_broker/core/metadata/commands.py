@@ -65,7 +65,8 @@ next one. What each level adds:
 - 21: the owners of jobs keep their output.
 - 22: a cluster has a role, and can be the standby of another.
 - 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
-- 24: data directories record the level, so that older versions refuse them; replication messages have rows.
+- 24: data directories record the level, so that older versions refuse them; replication messages have rows;
+  group members' hosts; an issuer's `match_client_id`.
 """
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
