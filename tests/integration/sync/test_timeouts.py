@@ -38,7 +38,9 @@ def test_a_poll_goes_on_after_a_callback_with_the_time_that_is_left(millpond_clu
             millpond_topic, group=millpond_topic, on_assign=lambda _keys: client.admin.brokers()
         )
         poll, timeouts = consumer._inner.poll, []
-        consumer._inner.poll = lambda count, timeout: timeouts.append(timeout) or poll(count, timeout)
+        consumer._inner.poll = lambda count, timeout, **more: (
+            timeouts.append(timeout) or poll(count, timeout, **more)
+        )
         assert consumer.poll(timeout=60)
         assert timeouts[1] < timeouts[0]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 from types import EllipsisType
-from typing import Literal
+from typing import Any, Literal
 
 from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
@@ -48,6 +48,10 @@ class AccessDecision(AsDict):
     reason: str
     warning: str = ""
     """Set if the principal's name matches nobody, for example because it has a wildcard."""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON. It omits `warning`."""
+        return {name: value for name, value in super().as_dict().items() if name != "warning"}
 
 
 @dataclass(frozen=True, kw_only=True)
