@@ -8,11 +8,12 @@ This module uses only the public API of Pydantic AI. `tasks._agents` has the rep
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, get_args
 
@@ -47,6 +48,7 @@ from pydantic_ai.messages import (
 )
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import AgentDepsT
+from pydantic_ai.toolsets import AbstractToolset
 
 from millpond import Duration
 from millpond.errors import InvalidRequest
@@ -54,30 +56,23 @@ from millpond.tasks import SignalTimeout, Suspended, current
 from millpond.tasks._agents.names import digest_of, shortened
 from millpond.tasks._agents.paths import Position, check_path
 from millpond.tasks._agents.prompts import digests_of
-from millpond.tasks._agents.runs import prevent_futile_retries, start_run
+from millpond.tasks._agents.runs import Run, prevent_futile_retries
 from millpond.tasks._agents.tools import ToolCall, call_tool
 
 __all__ = ["MillpondDurability"]
 
 
-@dataclass
-class _Run:
-    name: str
-    call_ids: set[str] = field(default_factory=set)
-    last_request: str | None = None
-    """The step of its latest model request."""
-
-
 @dataclass(frozen=True)
 class _Scope:
-    run: _Run
-    name: str
-    """Begins the names of steps: the agent's run, and the tool call."""
+    run: Run
+    suffix: str = ""
+    """Follows the run's name in the names of steps: the id of the tool call."""
     tool_call: ToolCall | None = None
 
 
 _scope: Final[ContextVar[_Scope | None]] = ContextVar("millpond_agent_scope", default=None)
 """None in a run that is not durable."""
+_caller: Final[ContextVar[asyncio.Task[Any] | None]] = ContextVar("millpond_agent_caller", default=None)
 
 
 class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
@@ -139,7 +134,13 @@ class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
         return _Signals()
 
     async def durable_sleep(self, seconds: float) -> None:
-        await current().asleep(_step_name("sleep"), max(seconds, 0))
+        await current().asleep(await _step_name("sleep"), max(seconds, 0))
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[AgentDepsT]) -> AbstractToolset[AgentDepsT] | None:
+        if self.in_durable_context:  # unlike `wrap_run`, this hook runs in the task that starts the run
+            with suppress(RuntimeError):  # no loop is running
+                _caller.set(asyncio.current_task())
+        return super().get_wrapper_toolset(toolset)
 
     async def wrap_run(self, ctx: RunContext[AgentDepsT], *, handler: Any) -> AgentRunResult[Any]:
         if not self.in_durable_context:
@@ -148,31 +149,47 @@ class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
         job = current()
         parts = (part for message in ctx.messages for part in message.parts)
         earlier = [part.content for part in parts if isinstance(part, UserPromptPart)]
+        caller = _caller.get() or asyncio.current_task()
+        assert caller is not None, "a coroutine runs in a task"
+        run = Run(job, self.name, digests_of(ctx.prompt, earlier, ctx.deps), caller)
         with job.as_one_branch(), replay_scope():
-            run = _Run(await start_run(job, self.name, digests_of(ctx.prompt, earlier, ctx.deps)))
             try:
-                with _within(_Scope(run, run.name)):
+                with _within(_Scope(run)):
                     return await super().wrap_run(ctx, handler=handler)
             except (UnexpectedModelBehavior, UsageLimitExceeded) as error:
                 if run.last_request is not None:
                     prevent_futile_retries(job, error, run.last_request)
                 raise
 
+    async def before_model_request(
+        self, ctx: RunContext[AgentDepsT], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        if (scope := _scope.get()) and scope.run.last_request is None:
+            parts = request_context.model_request_parameters.instruction_parts or ()
+            scope.run.digests = scope.run.digests.with_instructions([part.content for part in parts])
+        return await super().before_model_request(ctx, request_context)
+
     async def after_model_request(
         self, ctx: RunContext[AgentDepsT], *, request_context: ModelRequestContext, response: ModelResponse
     ) -> ModelResponse:
         if scope := _scope.get():
             scope.run.call_ids.update(call.tool_call_id for call in response.tool_calls)
+            scope.run.valid_ids.clear()
         return await super().after_model_request(ctx, request_context=request_context, response=response)
 
     async def wrap_tool_validate(
         self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any
     ) -> Any:
         with _within_call(call):
-            return await super().wrap_tool_validate(ctx, call=call, **rest)
+            arguments = await super().wrap_tool_validate(ctx, call=call, **rest)
+        if scope := _scope.get():
+            scope.run.valid_ids.add(call.tool_call_id)
+        return arguments
 
     async def wrap_tool_execute(self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any) -> Any:
-        with _within_call(call, _described(ctx, call, rest["args"])):
+        scope = _scope.get()
+        arguments = {"ctx.deps": ctx.deps, **rest["args"]}
+        with _within_call(call, _described(scope.run, call, arguments) if scope else None):
             return await super().wrap_tool_execute(ctx, call=call, **rest)
 
     async def handle_deferred_tool_calls(
@@ -183,7 +200,7 @@ class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
         if are_output or not (self.in_durable_context and requests.approvals):
             return None
         job = current()
-        round_id = await job.astep(_step_name("ask for approval"), _step_id)
+        round_id = await job.astep(await _step_name("ask for approval"), _step_id)
         calls = {_signal_of(call, round_id): call for call in requests.approvals}
         for signal, call in calls.items():
             await job.aemit({"signal": signal, "tool": call.tool_name, "arguments": call.args_as_dict()})
@@ -223,10 +240,11 @@ class _Steps(JournalCallableOperationBackend[None]):
             has_run = True
             if scope and isinstance(operation_id, ModelRequestId | ToolsetCallToolId):
                 sibling_ids = scope.tool_call.sibling_ids if scope.tool_call else ()
-                await check_path(current(), Position(scope.run.name, scope.run.call_ids, sibling_ids))
+                await check_path(current(), Position(await scope.run.name(), scope.run.call_ids, sibling_ids))
+                scope.run.note_new_step()
             return await body()
 
-        step = _step_name(name.removeprefix(f"{self._agent}__"))
+        step = await _step_name(name.removeprefix(f"{self._agent}__"))
         if scope and isinstance(operation_id, ModelRequestId):
             scope.run.last_request = step
         if scope and scope.tool_call and isinstance(operation_id, ToolsetCallToolId):
@@ -249,7 +267,7 @@ class _Signals(ExternalEventWaiter):
             token = f"answer {digest_of(job.step_id)}"
             return [token, await ask(token)]
 
-        signal, answer = await job.astep(_step_name(f"ask {name}"), asking)
+        signal, answer = await job.astep(await _step_name(f"ask {name}"), asking)
         try:
             return await job.await_signal(signal, timeout=timeout) if answer is None else answer
         except SignalTimeout as error:
@@ -293,21 +311,18 @@ def _within(scope: _Scope | None) -> Iterator[None]:
 def _within_call(call: ToolCallPart, described: ToolCall | None = None) -> Iterator[None]:
     """Name steps after a tool call, since calls that run side by side may begin in another order later."""
     scope = _scope.get()
-    with _within(scope and _Scope(scope.run, f"{scope.name} {call.tool_call_id}", described)):
+    with _within(scope and _Scope(scope.run, f"{scope.suffix} {call.tool_call_id}", described)):
         yield
 
 
-def _described(ctx: RunContext[Any], call: ToolCallPart, arguments: Mapping[str, object]) -> ToolCall:
-    responses = (message for message in reversed(ctx.messages) if isinstance(message, ModelResponse))
-    calls = next((response.tool_calls for response in responses), [])
-    tools = (ctx.tool_manager.tools if ctx.tool_manager else None) or {}
-    sibling_ids = {other.tool_call_id for other in calls if other.tool_name in tools} - {call.tool_call_id}
-    return ToolCall(call.tool_name, {"ctx.deps": ctx.deps, **arguments}, sibling_ids)
+def _described(run: Run, call: ToolCallPart, arguments: Mapping[str, object]) -> ToolCall:
+    return ToolCall(call.tool_name, arguments, run.valid_ids - {call.tool_call_id}, run.caller)
 
 
-def _step_name(operation: str) -> str:
+async def _step_name(operation: str) -> str:
     scope = _scope.get()
-    return _numbered(f"{scope.name if scope else 'agent'}: {operation}")
+    prefix = await scope.run.name() + scope.suffix if scope else "agent"
+    return _numbered(f"{prefix}: {operation}")
 
 
 async def _step_id() -> str:

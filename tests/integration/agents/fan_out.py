@@ -1,4 +1,4 @@
-"""A job that runs one agent on several documents. Its seed decides the tools, the delays and the faults."""
+"""A job that runs one agent on several documents. Its seed decides its shape, delays and faults."""
 
 import asyncio
 import json
@@ -56,14 +56,22 @@ async def read(page: str) -> str:
 @app.task(name="summarise", retries=[0.1] * 20)
 async def summarise(seed: int, is_disturbed: bool) -> list[str]:
     async def one(document):
-        await disturb(document, 0)
-        return (await agent.run(document)).output
+        if seed % 7 < 3:  # so each pass reaches the semaphore in another order
+            await disturb(document, 0)
+        async with semaphore:
+            draft = (await agent.run(document)).output
+            return draft + (await agent.run(f"refine {document}")).output if seed % 5 < 2 else draft
 
+    semaphore = asyncio.Semaphore(1 + seed % 4)
     has_faults.set(is_disturbed)
     note("pass", seed)
     runs = [one(f"{seed}.{number}") for number in range(Random(seed).randint(2, 4))]
-    if seed % 2:
-        return await asyncio.gather(*runs)
+    if seed % 3:
+        results = await asyncio.gather(*runs, return_exceptions=seed % 3 == 2)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        return results
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(run) for run in runs]
     return [task.result() for task in tasks]

@@ -11,6 +11,7 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from millpond.pydantic_ai import MillpondDurability
 from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.tasks._rules import passes
 from tests.integration.agents.scripts import scripted, task_of
 from tests.integration.manual.quickstart import ROOT, blocks
 
@@ -40,7 +41,7 @@ async def spin(turns):
         await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("place", ["prompt", "deps", "history"])
+@pytest.mark.parametrize("place", ["prompt", "deps", "history", "instructions"])
 def test_runs_keep_their_histories_when_they_start_in_another_order(millpond_tasks, place):
     requests = []
 
@@ -51,6 +52,8 @@ def test_runs_keep_their_histories_when_they_start_in_another_order(millpond_tas
     agent = agent_of(model, instructions=lambda ctx: ctx.deps and ctx.deps["text"])
 
     async def one(text):
+        if place == "instructions":
+            return await agent.run("go", instructions=text)
         if place == "history":
             history = [ModelRequest([UserPromptPart(text)]), ModelResponse([TextPart("yes")])]
             return await agent.run("go", message_history=history)
@@ -80,12 +83,149 @@ def test_a_changing_prompt_warns_and_repeats_no_tool(millpond_tasks):
     assert runs == {"passes": 2, "model": 4, "echo": 2}
 
 
-def test_a_job_stops_once_a_guess_by_order_proves_wrong(millpond_tasks):
+def test_indistinguishable_runs_warn_if_different_tasks_start_them(millpond_tasks):
+    agent = agent_of(scripted(Counter(), ("unknown", "{}")))
+
+    async def ask() -> None:
+        await asyncio.gather(*(agent.run("go", deps=object()) for _ in range(2)))
+
+    with pytest.warns(TaskWarning, match="cannot tell them apart"):
+        enqueue(ask).result()
+
+
+@pytest.mark.filterwarnings("error")
+def test_markers_do_not_count_towards_the_step_limit(millpond_tasks, monkeypatch):
+    monkeypatch.setattr(passes, "STEPS_MAX", 7)
+    agent = echoing(runs := Counter())
+
+    async def ask() -> None:
+        for _ in range(2):
+            await agent.run("go")
+        await current().asleep("pause", 60)
+        runs["resumed"] += 1
+        await agent.run("go")
+
+    with pytest.raises(JobFailed, match="at most 7 steps"):
+        enqueue(ask).result()
+    assert runs == {"model": 4, "echo": 2, "resumed": 1}
+
+
+async def one_at_a_time(work, items):
+    semaphore = asyncio.Semaphore(1)
+
+    async def limited(item):
+        async with semaphore:
+            return await work(item)
+
+    results = await asyncio.gather(*map(limited, items), return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return results
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("failing", ["load a", "draft load a"])
+def test_a_run_after_a_retried_step_is_new(millpond_tasks, failing):
+    done = []
+
+    async def work(text):
+        if text == failing and current().attempt == 1:
+            raise ConnectionError
+        done.append(text)
+        return text
+
+    async def model(messages, _info):
+        yield await work(messages[0].parts[0].content)
+
+    async def one(name):
+        text = await current().astep(name, work, f"load {name}")
+        for verb in ("draft", "refine"):
+            text = (await agent_of(model).run(f"{verb} {text}")).output
+        return text
+
+    async def ask() -> list[str]:
+        return await one_at_a_time(one, "ab")
+
+    assert enqueue(ask, retries=1).result() == ["refine draft load a", "refine draft load b"]
+    assert len(done) == 6
+
+
+def test_all_failed_tools_of_a_run_are_retried(millpond_tasks):
+    agent = agent_of(scripted(Counter(), ("read", "{}"), ("read", "{}")))
+
+    @agent.tool
+    async def read(ctx: RunContext) -> str:
+        await spin(100)
+        if ctx.prompt == "a" and current().attempt == 1:
+            raise ConnectionError
+        return ctx.prompt
+
+    async def ask() -> list[str]:
+        return [result.output for result in await one_at_a_time(agent.run, "ab")]
+
+    assert enqueue(ask, retries=1).result() == ["a;a;", "b;b;"]
+
+
+@pytest.mark.parametrize("sibling_fails", [False, True])
+def test_cancelling_a_run_interrupts_its_tool(millpond_tasks, sibling_fails):
+    agent = agent_of(scripted(runs := Counter(), ("hang", "{}"), ("sibling", "{}")))
+
+    @agent.tool_plain
+    async def hang() -> None:
+        runs["started"] += 1
+        await asyncio.sleep(5)
+        runs["finished"] += 1
+
+    @agent.tool_plain
+    async def sibling() -> None:
+        if sibling_fails:
+            raise ConnectionError
+
+    async def stop() -> None:
+        while not runs["started"]:
+            await spin(1)
+        await spin(1000)
+
+    async def ask() -> None:
+        run = asyncio.create_task(agent.run("go"))
+        await current().astep("stop", stop)
+        run.cancel()
+        await asyncio.gather(run, return_exceptions=True)
+        await current().asleep("pause", 60)
+
+    enqueue(ask).result()
+    assert runs == {"model": 1, "started": 1}
+
+
+def test_no_tool_starts_beside_a_stored_call_that_has_become_invalid(millpond_tasks):
+    runs = Counter()
+
+    async def flaky() -> None:
+        runs["flaky"] += 1
+        await spin(500)
+        raise ConnectionError
+
+    async def ask() -> None:
+        agent = agent_of(scripted(runs, ("pay", "{}"), ("flaky", "{}")), tools=[flaky])
+        agent.tool_plain(name="pay")((lambda amount: amount) if runs else (lambda: 0))
+        await agent.run("go")
+
+    job = enqueue(ask, retries=[10])
+    millpond_tasks.drain()
+    millpond_tasks.advance(20)
+    millpond_tasks.drain()
+    assert runs["flaky"] == 1
+    assert "skips that tool call or approval" in job.info().errors[-1].message
+
+
+@pytest.mark.parametrize("place", ["prompt", "deps"])
+def test_a_job_stops_once_a_guess_by_order_proves_wrong(millpond_tasks, place):
     agent = echoing(runs := Counter())
 
     async def ask() -> None:
         for text in "ba" if runs else "a":
-            await agent.run(text)
+            await (agent.run(text) if place == "prompt" else agent.run("go", deps={"text": text}))
         await current().asleep("pause", 60)
 
     job = enqueue(ask)
@@ -237,7 +377,8 @@ async def test_a_hanging_tool_is_interrupted(tmp_path, cause):
     assert runs["hang"] == 1
 
 
-def test_malformed_output_fails_immediately_and_names_the_step_to_retry(millpond_tasks):
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_malformed_output_fails_immediately_and_names_the_step_to_retry(millpond_tasks, is_wrapped):
     responses, attempts = ['"many"', '"more"', "7"], []
 
     async def model(_messages, info):
@@ -245,7 +386,12 @@ def test_malformed_output_fails_immediately_and_names_the_step_to_retry(millpond
 
     async def ask() -> int:
         attempts.append(current().attempt)
-        return (await agent_of(model, output_type=int).run("go")).output
+        try:
+            return (await agent_of(model, output_type=int).run("go")).output
+        except UnexpectedModelBehavior as error:
+            if is_wrapped:
+                raise LookupError("no number") from error
+            raise
 
     job = enqueue(ask, retries=3)
     with pytest.raises(JobFailed, match=r"from_step='a: model\.request_stream #2'"):

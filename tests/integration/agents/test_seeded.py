@@ -1,4 +1,4 @@
-"""Seeded agent jobs with fan-out, parallel tools, 429s and killed workers, on a real cluster."""
+"""Seeded agent jobs with fan-out, semaphores, parallel tools, 429s and killed workers, on a real cluster."""
 
 import json
 import os
@@ -18,15 +18,16 @@ from tests.support.seeds import seeds
 from tests.support.waiting import block_until
 
 SEEDS = seeds(10, in_search=200)
-JOBS_PER_KILL = 10
+JOBS_PER_KILL = 20
 
 
-def verdict(job, expected):
+def verdict(seed, job, expected):
     try:
         return "equal" if job.result(timeout=120) == expected else "wrong"
     except JobFailed as error:
         if error.type != "TaskWarning":
             raise
+        print(f"seed {seed}: {error}")
         return "reported"
 
 
@@ -47,7 +48,7 @@ def test_each_job_equals_its_undisturbed_run_or_is_reported(tmp_path):
         jobs = [summarise.enqueue(seed, True) for seed in batch]
         block_until(lambda: file.read_text().count("\n") >= kill_at)
         restart_worker()
-        return dict(zip(batch, map(verdict, jobs, expected), strict=True))
+        return dict(zip(batch, map(verdict, batch, jobs, expected), strict=True))
 
     verdicts = {}
     with LocalCluster() as cluster, closing(app), ExitStack() as workers:

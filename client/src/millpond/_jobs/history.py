@@ -10,6 +10,7 @@ the chunks.
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, Literal, TypeAlias
@@ -24,6 +25,8 @@ from millpond.wire.errors import InvalidRequest
 
 STEPS_MAX: Final = 10_000
 """The most steps of a job, and the most signals."""
+RUN_MARKER: Final = re.compile(r": prompt (\w{16})-(\w{8})-(\w{8})$")
+"""Ends the name of the step that identifies an agent's run. It does not count towards `STEPS_MAX`."""
 HISTORY_BYTES_MAX: Final = 64 << 20
 FAILED_TRIES_MAX: Final = 10
 """A history remembers this many of a step's failed tries for people to see, the latest ones."""

@@ -52,11 +52,13 @@ class RunningStep:
 class BranchBlock:
     """One block of `current().as_one_branch()`."""
 
-    __slots__ = ("is_open", "outer")
+    __slots__ = ("error", "is_open", "outer")
 
     def __init__(self, outer: BranchBlock | None) -> None:
         self.outer = outer
         self.is_open = True
+        self.error: Exception | None = None
+        """The exception that has left the block. It stands for all failures and cancellations inside."""
 
     def hides_failures(self) -> bool:
         """Whether the caller is outside this block, and no exception can have left the block yet."""

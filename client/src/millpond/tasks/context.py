@@ -389,6 +389,9 @@ class Current(StepCalls):
         token = running_branch.set(block)
         try:
             yield
+        except Exception as error:  # only noted, and re-raised
+            block.error = error
+            raise
         finally:
             block.is_open = False
             running_branch.reset(token)

@@ -24,6 +24,11 @@ class Digests(NamedTuple):
     prompt: str
     context: str
     """Of the conversation's earlier prompts and the dependencies. It distinguishes runs with one prompt."""
+    instructions: str = "0" * 8
+    """Unknown if a step precedes the run's first request, such as listing an MCP server's tools."""
+
+    def with_instructions(self, texts: Sequence[str]) -> Digests:
+        return self._replace(instructions=digest_of(ascii(texts))[:8])
 
 
 def digests_of(prompt: Sequence[object] | None, earlier: Sequence[Sequence[object]], deps: object) -> Digests:

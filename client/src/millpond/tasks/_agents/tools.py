@@ -1,20 +1,22 @@
-"""Runs a tool call as a step that finishes once it has started, even if its run is cancelled."""
+"""Runs a tool call as a step that finishes once it has started, even if a parallel step fails."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from millpond._background import Tasks
 from millpond.tasks._agents.waiting import until_set
+from millpond.tasks._raised import running_branch
+from millpond.tasks._steps.branches import errors_of_groups
 from millpond.tasks._steps.call import Ran
 from millpond.tasks._steps.coroutines import shield_of_anyio
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks.context import Current
 
 STOP_CHECK_SECONDS: Final = 0.1
-"""How often a tool that outlives its run checks whether the job has to stop."""
+"""How often a tool that outlives its run checks whether it has to stop."""
 
 
 class ToolCall(NamedTuple):
@@ -23,6 +25,8 @@ class ToolCall(NamedTuple):
     """The values that the tool must not change, by name."""
     sibling_ids: Collection[str]
     """The ids of the calls that run concurrently with this one."""
+    caller: asyncio.Task[Any]
+    """The asyncio task that has started the run."""
 
 
 async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], Awaitable[object]]) -> object:
@@ -30,7 +34,7 @@ async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], 
     stepper = job._stepper()  # noqa: SLF001 - not for users
     known = stepper.rules.history.steps.get(step)
     is_replayed = known is not None and known.state != "tried"
-    has_started = is_replayed
+    has_started = is_group_failing = False
 
     async def tool(**_watched: object) -> object:
         nonlocal has_started
@@ -43,26 +47,36 @@ async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], 
         except Exception as error:  # the step's failure, which is raised in the caller's task
             return Ran(error=error)
 
+    def is_shielded() -> bool:
+        """Whether the cancellation follows from a failed step, in this run or in a task group."""
+        nonlocal is_group_failing
+        if not has_started:
+            return is_replayed
+        failures = stepper.failures
+        if not call.caller.cancelling() and failures.has_held_in(running_branch.get()):
+            return True
+        is_group_failing = is_group_failing or any(map(failures.has_ended_body, errors_of_groups(job)))
+        return is_group_failing
+
     tool.__qualname__ = f"the tool {call.tool}"  # for the warning about changed arguments
     if is_replayed and known is not None and known.cancellation is not None:
         result, error = await run()  # the replay has to cancel it again
     else:
-        result, error = await _finished(stepper, Tasks("tool").start(run(), "tool"), lambda: has_started)
+        result, error = await _finished(stepper, Tasks("tool").start(run(), "tool"), is_shielded)
     if error is not None:
         raise error
     return result
 
 
-async def _finished(stepper: Stepper, step: asyncio.Task[Ran], has_started: Callable[[], bool]) -> Ran:
-    """Await a step, and delay a cancellation until its outcome is stored. Only the body's timeouts and the
-    end of the job, as at its time limit, interrupt a tool that has started.
+async def _finished(stepper: Stepper, step: asyncio.Task[Ran], is_shielded: Callable[[], bool]) -> Ran:
+    """Await a step, and delay a cancellation until its outcome is stored. The step is cancelled too,
+    unless it is shielded and the job continues.
     """
     changed = asyncio.Event()
     step.add_done_callback(lambda _: changed.set())
     cancellation: asyncio.CancelledError | None = None
     is_interrupted = False
     while not step.done():
-        has_timed_out = False
         try:
             if cancellation is None:
                 await changed.wait()
@@ -71,9 +85,7 @@ async def _finished(stepper: Stepper, step: asyncio.Task[Ran], has_started: Call
                     await until_set(changed, STOP_CHECK_SECONDS)
         except asyncio.CancelledError as error:
             cancellation = error
-            on_loop = stepper.loops.get(asyncio.get_running_loop())
-            has_timed_out = on_loop is not None and on_loop.expiries.is_timing_out
-        must_stop = has_timed_out or not has_started() or stepper.environment.is_cancelled()
+        must_stop = not step.done() and (stepper.environment.is_cancelled() or not is_shielded())
         if must_stop and (not is_interrupted or stepper.is_given_up):
             is_interrupted = step.cancel()
     if cancellation is None:

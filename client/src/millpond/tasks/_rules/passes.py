@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, Pause, TaskCall, check_name, encode
 from millpond._jobs.history import (
+    RUN_MARKER,
     STEPS_MAX,
     Entry,
     JobHistory,
@@ -263,7 +264,7 @@ class Pass:
     def _note_loaded(self) -> None:
         steps = self.history.steps
         self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
-        self._stored_steps = len(steps)
+        self._stored_steps = sum(not RUN_MARKER.search(name) for name in steps)
         final_errors = (entry.error for entry in steps.values() if entry.state == "failed")
         self._has_undone_steps = any(
             error is not None and _JOB_CANCELLED in error.classes for error in final_errors
@@ -314,7 +315,7 @@ class Pass:
         self._begun[name] = after
 
         known = self.history.steps.get(name)
-        if known is None:
+        if known is None and not RUN_MARKER.search(name):
             self._new_steps += 1
         if self._stored_steps + self._new_steps > STEPS_MAX:
             raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on with `continue_as`")

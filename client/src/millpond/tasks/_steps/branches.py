@@ -158,6 +158,15 @@ def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[Base
     return [error for error in errors if error is not None]
 
 
+def errors_of_groups(job: object) -> Iterator[BaseException]:
+    """Yield the exceptions because of which a job's task groups are cancelling their other tasks."""
+    for task in tasks_of(job):
+        for frame in frames_of(task):
+            if frame.f_code.co_qualname == "TaskGroup.__aexit__":
+                group = frame.f_locals.get("self")
+                yield from getattr(group, "_errors", None) or getattr(group, "_exceptions", ())
+
+
 def tasks_of(job: object) -> set[asyncio.Task[Any]]:
     """Return the branches of a job on the running loop."""
     return _branches_of([job])[id(job)]

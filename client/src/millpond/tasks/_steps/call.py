@@ -231,6 +231,8 @@ class StepCall:
                 if known is not None and _is_repeated(known):
                     with suppress(_NotCancelled):
                         return await self._repeat(known)
+                if self.name in self._rules.history.steps:
+                    stepper.resumed_tasks.add(branch.task)
                 return await self._get_anew(anew, self._rules.history.waits.get(self.name), caught)
             finally:
                 stepper.order.skip(self._turn)  # however the call ends, later outcomes must not wait for it

@@ -80,8 +80,6 @@ class Expiries:
         self._fires_at_once = False
         self.firing: tuple[str, ...] = ()
         """The name of the timer to which the body is reacting, if any."""
-        self.is_timing_out = False
-        """Whether there is such a timer, and it is not a sleep."""
         self._unstored: list[_Fired] = []
         self._held: dict[asyncio.Task[Any], Entry] = {}
         """By task: its latest stored expiry, while only other branches have gone on since."""
@@ -146,7 +144,6 @@ class Expiries:
         after = stepper.order.delivered if stepper.rules.is_loaded else 0
         entry = Entry(self._latest_step, "expired", stepper.now_ms(), after=after)
         self.firing = (expiry.timer,)
-        self.is_timing_out = not self.timers.is_sleep(timer)
         try:
             timer.fire()
             self._changed_at = loop_time()
@@ -156,7 +153,6 @@ class Expiries:
             await let_others_run()
         finally:
             self.firing = ()
-            self.is_timing_out = False
 
     async def _fire(self, timer: Timer) -> None:
         timer.fire()

@@ -160,6 +160,10 @@ class Failures:
         held = list(self._held.items())
         return [name for name, raised in held if _is_visible(raised.block)]
 
+    def has_held_in(self, block: BranchBlock | None) -> bool:
+        """Whether a step in this block has a held failure."""
+        return any(raised.block is block for raised in list(self._held.values()))
+
     def bind(self, names: Iterable[str], find_unseen: FindUnseen) -> None:
         """Make the failures of these steps final, except those that no code has got. All cancellations become
         final too, unless their block of `as_one_branch` still hides them.
@@ -167,12 +171,19 @@ class Failures:
         with self._lock:
             held = {name: self._held[name] for name in names if name in self._held}
             unseen: set[int] = set()
-            if held:
+            if held or any(block and block.error for _, block in self._cancellations.values()):
                 unseen = _with_causes(find_unseen([raised.branch for raised in held.values()]))
-            final = {name for name, raised in held.items() if id(leaves_of(raised.error)[0]) not in unseen}
+
+            def is_seen(error: BaseException | None) -> bool:
+                return error is None or id(leaves_of(error)[0]) not in unseen
+
+            def shows(block: BranchBlock | None) -> bool:
+                return block is None or (_is_visible(block) and is_seen(block.error))
+
+            final = {name for name, raised in held.items() if is_seen(raised.error) and shows(raised.block)}
             # An earlier failure may have caused a cancellation. A later pass can repeat the cancellation only
             # if it repeats that failure too.
-            cancelled = [entry for entry, block in self._cancellations.values() if _is_visible(block)]
+            cancelled = [entry for entry, block in self._cancellations.values() if shows(block)]
             latest = max((entry.turn for entry in cancelled), default=0)
             final |= {name for name, raised in self._held.items() if raised.turn < latest}
 
@@ -206,17 +217,22 @@ class Failures:
     def is_final(self, error: BaseException) -> bool:
         """Whether another attempt would end with this exception too."""
         final = {id(leaf) for leaf in _leaves(self._final)}
-        return all(id(leaf) in final for leaf in leaves_of(error))
+        return all(id(leaf) in final or self.advice_for(leaf) for leaf in leaves_of(error))
 
     def fails_at_once(self, error: BaseException, advice: str = "") -> None:
-        """Note that another attempt would get this exception too, although a retry by hand may not."""
+        """Note that another attempt would get this exception too, although a retry by hand may not. With
+        `advice`, that also applies to exceptions that are raised `from` it.
+        """
         with self._lock:
             self._final.append(error)
             self._advice[id(error)] = advice
 
     def advice_for(self, error: BaseException) -> str:
         """Return what to add to the message of a final exception that has ended the body, if anything."""
-        return self._advice.get(id(leaves_of(error)[0]), "")
+        causes = _with_causes([error])
+        if any(id(raised.error) in causes for raised in self._held.values()):  # a retry runs that step again
+            return ""
+        return next((advice for cause, advice in self._advice.items() if advice and cause in causes), "")
 
 
 def _is_visible(block: BranchBlock | None) -> bool:

@@ -164,6 +164,8 @@ class Stepper:
         """The stored failures that the body has got with a class that may not be their own, and why."""
         self.agent_runs: dict[str, Any] = {}
         """The `_agents.runs.Runs` of each agent, by its name."""
+        self.resumed_tasks: set[object] = set()
+        """The asyncio tasks that have resumed unfinished work of an earlier pass. What follows it is new."""
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
@@ -496,6 +498,7 @@ class Stepper:
             for on_loop in list(self.loops.values()):
                 on_loop.expiries.timers.on_due = None
             self.loops = {}
+            self.resumed_tasks.clear()
             self.environment = self.environment._replace(is_cancelled=bool, body_task=None)
 
     def hides_exception(self) -> bool:
