@@ -83,12 +83,18 @@ GO_MODULE = $(shell sed -n 's/^module //p' client/go/go.mod)
 GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys metadata offsets produce queues schedules)
 
 .DELETE_ON_ERROR:
-# Each target that `make help` lists is a command, not a file.
+# Each target that `make help-all` lists is a command, not a file.
 .PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\#\# / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connectors
 
 ##@ Every day
 
-help: ## this list
+COMMON_TARGETS := demo test check pytest docs up down chaos sim compare help-all
+
+help: ## list the common targets
+	@for target in $(COMMON_TARGETS); do \
+		awk -F ':.*## ' -v target=$$target '$$1 == target {printf "  %-10s %s\n", $$1, $$2}' Makefile; done
+
+help-all: ## list all targets
 	@awk -F ':.*## ' '/^##@ / {printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## / {printf "  %-19s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.installed ## the product's main job on real input, and a proof of its result
@@ -421,7 +427,7 @@ go-proto: $(PROTO_VENV)/.installed .tools/go/.generators ## regenerate the stubs
 		$(foreach plugin,go go-grpc,--$(plugin)_out=../client/go --$(plugin)_opt=module=$(GO_MODULE) \
 			$(foreach file,$(GO_PROTOS),--$(plugin)_opt=M$(file)=$(GO_MODULE)/internal/pb)) $(GO_PROTOS)
 
-console-picture: $(VENV)/.installed-dev chromium ## take the README's picture of the console again: two minutes
+console-picture: $(VENV)/.installed-dev chromium ## retake the manual's console screenshots: two minutes
 	$(BIN)/python -m tests.integration.console.picture
 
 console-libraries: ## fetch the console's libraries again, as its vendor/libraries.toml lists them: needs npm

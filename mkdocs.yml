@@ -1,6 +1,6 @@
 # The manual as a site with search: `make docs` builds it into site/. The pages also read well as plain files.
 site_name: millpond
-site_description: A task queue and a replicated message log for Python
+site_description: A replicated message log with work queues and durable tasks, served by Python brokers over gRPC
 repo_url: "" # set by `make address`
 use_directory_urls: false # so that the site also opens from a disk
 strict: true

@@ -81,6 +81,20 @@ jobs:
           name: times-${{ matrix.part }}
           path: build/times
 
+  # A smoke test on a real Mac. It is not a required check, because macOS has only been simulated so far.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make demo
+
   # One name for a branch's rules to require, whatever the parts are.
   all:
     needs: part

@@ -1,4 +1,4 @@
-"""Takes the pictures of the console on a real cluster: a job with steps for the README, and for the manual
+"""Takes the pictures of the console on a real cluster: a job with steps for the home page, and for the manual
 a whole run, and the overview after a small shop's traffic.
 """
 

@@ -59,7 +59,7 @@ def test_the_fragments_are_python():
 def test_a_reader_runs_the_programs_of_the_readme_twice_and_then_follows_the_quickstart(tmp_path):
     text = README.read_text()
     (worker,) = [block for block in blocks(text, "sh") if block[1].startswith(WORKER)]
-    tasks, caller, log = blocks(text, "python")
+    log, tasks, caller = blocks(text, "python")
     # The README's worker stays, as it would in its reader's terminal.
     with LocalCluster(brokers=3) as cluster, ExitStack() as workers:
         for block in (tasks, worker, caller, log, caller):

@@ -58,7 +58,7 @@ def run(tmp_path):
 
 
 def targets_under(heading):
-    """The targets in one section of `make help`."""
+    """The targets in one section of `make help-all`."""
     section = (ROOT / "Makefile").read_text().split(f"##@ {heading}")[1].split("##@")[0]
     return set(re.findall(r"(?m)^([a-z-]+):.*## ", section))
 
