@@ -98,11 +98,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--exit-with-parent",
         action="store_true",
-        help="stop when the parent process ends, or when standard input is closed if it is a pipe",
+        help="stop when the parent process exits, or when standard input is closed if it is a pipe",
     )
-    parser.add_argument("--alone", action="store_true", help="go on as a cluster of its own")
-    parser.add_argument("--lose-records", action="store_true", help="with --alone: although some are missing")
-    parser.add_argument("--dry-run", action="store_true", help="with --alone: only say what may be missing")
+    parser.add_argument("--alone", action="store_true", help="recover as a single-broker cluster")
+    parser.add_argument("--lose-records", action="store_true", help="with --alone: accept missing records")
+    parser.add_argument("--dry-run", action="store_true", help="with --alone: only show possible data loss")
     parent = os.getppid()
     arguments = parser.parse_args(argv)
     if (arguments.lose_records or arguments.dry_run) and not arguments.alone:

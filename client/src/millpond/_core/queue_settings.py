@@ -89,26 +89,26 @@ class Setting(NamedTuple):
 QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {
     "retries": Setting("waits", "Delays between attempts.", "SECONDS,…"),
     "give_up_after": Setting("seconds", "Stop retrying this long after the first delivery.", "SECONDS"),
-    "rate": Setting("number", "Rate limit of the whole group, in messages a second.", "N"),
+    "rate": Setting("number", "Group-wide rate limit, in messages per second.", "N"),
     "lease": Setting(
         "seconds", "Redeliver a message if its worker is unresponsive for this long.", "SECONDS"
     ),
-    "ttl": Setting("seconds", "Drop messages that are not handled in this time.", "SECONDS"),
-    "depth": Setting("count", "Refuse sends while this many messages are unfinished.", "N"),
+    "ttl": Setting("seconds", "Drop messages that are not handled within this time.", "SECONDS"),
+    "depth": Setting("count", "Reject sends while this many messages are unfinished.", "N"),
     "order": Setting(
         "text",
-        "Handle messages in order: for each key (key), or for each partition (strict).",
+        "Process messages in order per key (key) or per partition (strict).",
         choices=get_args(Order),
     ),
     "fair": Setting(
-        "text", "By what waiting messages take turns.", "key|header:NAME", is_valid=is_fair_option
+        "text", "Share workers fairly by key or header value.", "key|header:NAME", is_valid=is_fair_option
     ),
     "filter": Setting(
-        "text", "Which messages the queue gets, such as 'header:type = order'.", "TEXT", is_valid=is_filter
+        "text", "Message filter for the queue, such as 'header:type = order'.", "TEXT", is_valid=is_filter
     ),
     "dead_letter": Setting("flag", "Whether to keep failed messages as dead letters."),
-    "webhook": Setting("text", "A URL to call when a message has failed for good.", "URL"),
-    "webhook_secret": Setting("text", "The secret that signs calls of the webhook.", "SECRET"),
+    "webhook": Setting("text", "A URL to call when a message fails permanently.", "URL"),
+    "webhook_secret": Setting("text", "Secret used to sign webhook requests.", "SECRET"),
 }
 
 _PARSERS: Final[Mapping[Kind, Callable[[str], Any]]] = {

@@ -53,44 +53,44 @@ class Command(NamedTuple):
 SECTIONS: Final[Mapping[str, Mapping[str, Command]]] = {
     "getting started": {
         "up": Command("run a local cluster in the foreground", "broker"),
-        "tasks": Command("run an app's tasks; see its status; enqueue and inspect jobs"),
+        "tasks": Command("run an app's tasks, show its status, enqueue and inspect jobs"),
     },
     "topics and queues": {
         "topic": Command("create, list, describe, alter, trim and delete topics"),
         "produce": Command("send records from standard input or a file"),
-        "consume": Command("print the records of a topic"),
-        "work": Command("call a Python function with each message of a topic"),
+        "consume": Command("print records from a topic"),
+        "work": Command("call a Python function for each message in a topic"),
         "queue": Command("list, describe, change, redrive and purge work queues"),
         "group": Command("list, describe, reset and delete consumer groups"),
         "scheduled": Command("list and cancel delayed and recurring messages"),
-        "schema": Command("register, check, list, show and delete the schemas of messages"),
-        "transaction": Command("find and end transactions that hold up consumers"),
-        "trace": Command("show where a message is, and what it waits for"),
-        "traces": Command("list, show and count recorded traces of messages"),
+        "schema": Command("register, check, list, show and delete message schemas"),
+        "transaction": Command("find and abort transactions that block consumers"),
+        "trace": Command("show where a message is and what it is waiting for"),
+        "traces": Command("list, show and count recorded message traces"),
     },
     "running a cluster": {
-        "cluster": Command("show the state of the cluster, manage leaders and voters"),
+        "cluster": Command("show cluster status, manage leaders and voters"),
         "broker": Command("run one broker in the foreground", "broker"),
-        "gateway": Command("let programs use a cluster over HTTP, MQTT and Kafka", "http"),
-        "init": Command("write the files for a secured cluster on your machines", "broker"),
+        "gateway": Command("run a gateway for HTTP, MQTT and Kafka clients", "http"),
+        "init": Command("generate files for a secure cluster on your machines", "broker"),
         "export": Command("print topics, queues, rules and quotas as one file"),
-        "apply": Command("make a cluster match a file from export"),
-        "backup": Command("copy a cluster to a directory or an object store"),
+        "apply": Command("update a cluster to match an exported file"),
+        "backup": Command("back up a cluster to a directory or an object store"),
         "restore": Command("restore a cluster or a topic from a backup"),
         "mirror": Command("replicate to a standby cluster, and fail over to it"),
     },
     "security": {
-        "cert": Command("make certificates for encrypted connections", "broker"),
-        "token": Command("create, list and revoke the tokens of programs"),
+        "cert": Command("create TLS certificates", "broker"),
+        "token": Command("create, list and revoke tokens for programs"),
         "user": Command("create, list and delete users with passwords"),
-        "issuer": Command("accept the tokens of an identity provider"),
-        "whoami": Command("show who you are signed in as, and your rights"),
-        "acl": Command("grant and revoke the rights of users and programs"),
+        "issuer": Command("accept tokens from an identity provider"),
+        "whoami": Command("show your identity and permissions"),
+        "acl": Command("grant and revoke permissions for users and programs"),
         "quota": Command("set limits for users, programs and tenants"),
     },
     "tools": {
-        "bench": Command("measure the throughput and latency of a cluster"),
-        "check": Command("check a log of sends and reads for lost or repeated records"),
+        "bench": Command("measure cluster throughput and latency"),
+        "check": Command("check a log of sends and reads for lost or duplicate records"),
         "completion": Command("print the completion script for bash, zsh or fish"),
     },
 }
@@ -128,28 +128,29 @@ _LINES = "\n\n".join(
 HELP: Final = f"""\
 usage: millpond COMMAND [OPTIONS] [ARGUMENTS]
 
-Run and use millpond, a durable, replicated message log with queues and tasks.
+A replicated message log with work queues and durable tasks, served by Python
+brokers over gRPC.
 
 {_LINES}
 
-`millpond COMMAND --help` shows the options of a command, with examples.
+`millpond COMMAND --help` shows a command's options and examples.
 
-options of every command that connects to a cluster:
-  -b, --bootstrap HOST:PORT[,…]  some of its brokers
+options for every command that connects to a cluster:
+  -b, --bootstrap HOST:PORT[,…]  bootstrap broker addresses
                                  (default: $MILLPOND_BOOTSTRAP, localhost:7070)
   --ca FILE                      use TLS, and trust this CA certificate
                                  (default: $MILLPOND_CA)
-  --token-file FILE              the file with your token
+  --token-file FILE              file containing your token
                                  (default: $MILLPOND_TOKEN)
   -o, --output table|json|yaml   output format (default: table)
-  --timeout SECONDS              how many seconds to wait for the cluster
+  --timeout SECONDS              how long to wait for the cluster
 
 options:
-  -h, --help    show this text
+  -h, --help    show this help
   --version     show the installed version
 
 exit status: 0 success, 1 the operation failed, 2 invalid usage,
-             130 ended by Ctrl-C, 143 by SIGTERM
+             130 stopped by Ctrl-C, 143 by SIGTERM
 """
 
 

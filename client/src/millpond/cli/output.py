@@ -15,7 +15,7 @@ from millpond.cli.yaml_text import yaml_document
 
 FORMATS: Final = ("table", "json", "yaml")
 """The values of `-o`."""
-FORMATS_HELP: Final = "A table; JSON, one object per line; or YAML, one document per object."
+FORMATS_HELP: Final = "Output format: table, JSON (one object per line) or YAML (one document per object)."
 
 
 def object_text(value: Mapping[str, object], form: str) -> str:

@@ -36,20 +36,24 @@ class Times(NamedTuple):
 
 
 _OPTIONS: Final = (
-    click.option("--delay", metavar="TIME", help="Send the records later, such as in 30s, 15m, 1h30m or 2d."),
+    click.option(
+        "--delay", metavar="TIME", help="Send the records after a delay, such as 30s, 15m, 1h30m or 2d."
+    ),
     click.option("--at", metavar="TIME", help="Send the records at this time, such as 2026-11-21T08:00:00Z."),
     click.option(
-        "--cron", metavar="EXPRESSION", help='Send the record on a cron schedule: "0 2 * * *" is at 2:00.'
+        "--cron",
+        metavar="EXPRESSION",
+        help='Send the record on a cron schedule: "0 2 * * *" means daily at 2:00.',
     ),
     click.option("--every", metavar="TIME", help="Send the record at an interval, such as every 10s or 2h."),
     click.option(
-        "--timezone", metavar="NAME", help="The time zone of --cron, such as Europe/Paris.  [default: UTC]"
+        "--timezone", metavar="NAME", help="The time zone for --cron, such as Europe/Paris.  [default: UTC]"
     ),
     click.option(
         "--id",
         "message_id",
         metavar="ID",
-        help="The id of a scheduled record. It replaces any with the same id.",
+        help="ID for the scheduled record. Replaces any scheduled record with that ID.",
     ),
 )
 

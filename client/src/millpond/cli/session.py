@@ -175,7 +175,7 @@ _OPTIONS: Final = (
         default="localhost:7070",
         show_default=True,
         callback=checked_bootstrap,
-        help="Some brokers of the cluster. Can also be set in the environment, as MILLPOND_BOOTSTRAP.",
+        help="Bootstrap broker addresses. Can also be set with the MILLPOND_BOOTSTRAP environment variable.",
     ),
     click.option(
         "--ca",
@@ -190,17 +190,17 @@ _OPTIONS: Final = (
     click.option(
         "--certificate",
         metavar="FILE",
-        help="The certificate of this client, if the brokers ask for one.  [env: MILLPOND_CERTIFICATE]",
+        help="Client certificate, if the brokers request one.  [env: MILLPOND_CERTIFICATE]",
     ),
     click.option(
         "--certificate-key",
         metavar="FILE",
-        help="Its private key, unless it is in the same file.  [env: MILLPOND_KEY]",
+        help="Private key, if not included in the certificate file.  [env: MILLPOND_KEY]",
     ),
     click.option(
         "--token-file",
         metavar="FILE",
-        help="The file with the token that says who you are. It is read again when it changes."
+        help="File containing your authentication token. Reloaded when it changes."
         "  [default: the token in MILLPOND_TOKEN, or the file in MILLPOND_TOKEN_FILE]",
     ),
     click.option(

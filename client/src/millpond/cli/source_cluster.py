@@ -103,24 +103,24 @@ def _given_flags() -> tuple[str, ...]:
 
 
 _OPTIONS: Final = (
-    click.option("--from-ca", metavar="FILE", help="As --ca, for the source.  [env: MILLPOND_FROM_CA]"),
+    click.option("--from-ca", metavar="FILE", help="Like --ca, for the source.  [env: MILLPOND_FROM_CA]"),
     click.option(
-        "--from-tls/--no-from-tls", default=None, help="As --tls, for the source.  [env: MILLPOND_FROM_TLS]"
+        "--from-tls/--no-from-tls", default=None, help="Like --tls, for the source.  [env: MILLPOND_FROM_TLS]"
     ),
     click.option(
         "--from-certificate",
         metavar="FILE",
-        help="As --certificate, for the source.  [env: MILLPOND_FROM_CERTIFICATE]",
+        help="Like --certificate, for the source.  [env: MILLPOND_FROM_CERTIFICATE]",
     ),
     click.option(
         "--from-certificate-key",
         metavar="FILE",
-        help="As --certificate-key, for the source.  [env: MILLPOND_FROM_KEY]",
+        help="Like --certificate-key, for the source.  [env: MILLPOND_FROM_KEY]",
     ),
     click.option(
         "--from-token-file",
         metavar="FILE",
-        help="As --token-file, for the source."
-        "  [default: the token in MILLPOND_FROM_TOKEN, or the file in MILLPOND_FROM_TOKEN_FILE]",
+        help="Like --token-file, for the source.  [default: the token in MILLPOND_FROM_TOKEN, or the file in"
+        " MILLPOND_FROM_TOKEN_FILE]",
     ),
 )

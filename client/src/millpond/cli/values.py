@@ -29,9 +29,9 @@ cannot be an offset, since no partition has that many records.
 """
 
 TIMES: Final = (
-    "TIME is ISO 8601, such as 2026-11-21T08:00:00Z or 2026-11-21 (local time without a zone); relative to"
-    " now, such as -30s, -15m, -1h, -2d, -1w or -1h30m; or milliseconds since 1970, as `consume --print"
-    " timestamp` prints them."
+    "TIME is ISO 8601, such as 2026-11-21T08:00:00Z or 2026-11-21 (local time by default); relative to"
+    " now, such as -30s, -15m, -1h, -2d, -1w or -1h30m; or milliseconds since 1970, as printed by"
+    " `consume --print timestamp`."
 )
 """Part of the help of each command that accepts a time."""
 

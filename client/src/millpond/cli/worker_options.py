@@ -43,47 +43,47 @@ def _one_of(*words: str) -> Callable[[str], str]:
 
 
 WORKER_OPTIONS: Final = (
-    Option("queues", "Work only on these queues.  [default: all]", lambda text: text.split(","), "QUEUE,…"),
-    Option("concurrency", "How many jobs of each queue run at once.  [default: 16]", count_in),
+    Option("queues", "Process only these queues.  [default: all]", lambda text: text.split(","), "QUEUE,…"),
+    Option("concurrency", "Number of concurrent jobs per queue.  [default: 16]", count_in),
     Option(
         "processes",
-        'The size of the pool for tasks with run_in="process".  [default: the cores that it may use]',
+        'Process pool size for tasks with run_in="process".  [default: available CPU cores]',
         count_in,
     ),
-    Option("max_jobs", "Replace a process of the pool after this many jobs.", count_in),
+    Option("max_jobs", "Replace a pool process after this many jobs.", count_in),
     Option(
         "max_memory",
-        "Replace a process of the pool if it uses more memory than this after a job.",
+        "Replace a pool process if its memory usage exceeds this limit after a job.",
         lambda text: count_in(text) << 20,
         "MIB",
     ),
     Option(
         "grace",
-        "How long running jobs may take to finish after Ctrl-C or SIGTERM.  [default: 25]",
+        "Time allowed for running jobs to finish after Ctrl-C or SIGTERM.  [default: 25]",
         _grace_in,
         "SECONDS",
         default="25",
     ),
-    Option("burst", "End when no job is ready or running."),
-    Option("reload", "For development: restart when a Python file below the current directory changes."),
+    Option("burst", "Exit when no jobs are ready or running."),
+    Option("reload", "For development: restart when a Python file under the current directory changes."),
     Option("log_jobs", "Log a line for each attempt."),
     Option(
         "log_level",
-        "debug, info, warning or error: for millpond's own lines, and those of a program that does not set up"
-        " logging.  [default: warning for millpond, info for the program]",
+        "Log level (debug, info, warning or error) for millpond, and for your program unless it"
+        " configures logging.  [default: warning for millpond, info for your program]",
         _one_of(*LEVELS),
         "LEVEL",
     ),
     Option(
         "log_format",
-        "The form of log lines, unless the program sets up logging.  [default: text]",
+        "Log format, unless your program configures logging.  [default: text]",
         _one_of("text", "json"),
         "text|json",
         default="text",
     ),
     Option(
         "http",
-        "Serve a health check here: 200, or 503 with the reason. /metrics is for Prometheus."
+        "Serve a health check (200, or 503 with the reason) and Prometheus /metrics at this address."
         "  [default host: 127.0.0.1]",
         address_in,
         "[HOST:]PORT",

@@ -26,11 +26,11 @@ class AclGroup(CommandGroup):
 
 @click.group("acl", cls=AclGroup)
 def command() -> None:
-    """Grant and revoke the rights of principals: users and programs. Without a rule, nothing is allowed.
+    """Grant and revoke permissions for principals (users and programs). Access is denied by default.
 
-    SUBJECT is the name of a principal, role:NAME, tenant:NAME, or * for everybody. RESOURCE is topic:NAME,
-    group:NAME or cluster; a name that ends in * matches all names with that prefix. `view` only looks, `read`
-    also commits offsets and acknowledges messages, and `administer` includes all. Rules apply only in
+    SUBJECT is a principal name, role:NAME, tenant:NAME, or * for everyone. RESOURCE is topic:NAME, group:NAME
+    or cluster; a name ending in * matches by prefix. `view` only allows inspection, `read` also allows
+    committing offsets and acknowledging messages, and `administer` allows everything. Rules apply only in
     clusters that require security. RESOURCE can also be mqtt:FILTER, an MQTT topic filter in which {name}
     stands for the principal's name.
 
@@ -56,7 +56,7 @@ def _rule_arguments(function: click.Command) -> click.Command:
 def add(common: CommonOptions, subject: str, operation: Granted, resource: str) -> None:
     """Allow SUBJECT to view, read, write or administer RESOURCE.
 
-    A consumer in a group needs `read` for both the topic and the group.
+    A group consumer needs `read` on both the topic and the group.
 
     Examples:
       millpond acl add alice write topic:orders
@@ -75,9 +75,10 @@ def add(common: CommonOptions, subject: str, operation: Granted, resource: str) 
 @click.argument("subject")
 @common
 def add_viewer(common: CommonOptions, subject: str) -> None:
-    """Allow SUBJECT to see all messages, groups and jobs, but not to commit, take or change any.
+    """Allow SUBJECT to view all messages, groups and jobs, but not to commit, lease or change them.
 
-    This adds `view` for the cluster, all topics and all groups. A member of a tenant sees only the tenant's.
+    This grants `view` on the cluster, all topics and all groups. Tenant members see only their tenant's
+    resources.
 
     Examples:
       millpond acl add-viewer support && millpond token create support
@@ -95,7 +96,7 @@ def add_viewer(common: CommonOptions, subject: str) -> None:
 @_rule_arguments  # type: ignore[arg-type]  # likewise
 @common
 def remove(common: CommonOptions, subject: str, operation: Granted, resource: str) -> None:
-    """Remove a rule. This takes effect at once.
+    """Remove a rule, effective immediately.
 
     Examples:
       millpond acl remove alice write topic:orders
@@ -119,7 +120,7 @@ def _print_change(common: CommonOptions, subject: str, operation: str, resource:
 @click.argument("subject", required=False)
 @common
 def list_rules(common: CommonOptions, subject: str | None) -> None:
-    """List the rules, or those of SUBJECT. `ls` is short for it.
+    """List all rules, or the rules for SUBJECT. Alias: `ls`.
 
     Examples:
       millpond acl list
@@ -143,9 +144,9 @@ def list_rules(common: CommonOptions, subject: str | None) -> None:
 @click.argument("resource")
 @common
 def test(common: CommonOptions, principal: str, operation: Granted, resource: str) -> int:
-    """Tell whether PRINCIPAL may do something, and by which rule. Nothing is done.
+    """Check whether an operation is allowed for PRINCIPAL, and by which rule, without performing it.
 
-    The exit status is 1 if it is refused. RESOURCE has its full name, also for principals of a tenant.
+    The exit status is 1 if access is denied. Use the full RESOURCE name, even for tenant members.
 
     Examples:
       millpond acl test alice write topic:orders
@@ -192,7 +193,7 @@ def add_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -
 @click.argument("principals", nargs=-1, required=True)
 @common
 def remove_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -> None:
-    """Remove principals from a role or a tenant. One without members no longer exists.
+    """Remove principals from a role or tenant. Empty roles and tenants are deleted.
 
     A principal that leaves a tenant also loses its own rules and its roles.
 
@@ -217,7 +218,7 @@ def _print_member_change(common: CommonOptions, party: str, principals: tuple[st
 @command.command("members")
 @common
 def members(common: CommonOptions) -> None:
-    """List the roles and tenants with their principals.
+    """List roles and tenants with their members.
 
     Examples:
       millpond acl members

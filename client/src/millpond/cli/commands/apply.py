@@ -31,27 +31,27 @@ KEPT_SHOWN_MAX: Final = 20
 
 @click.command("apply", cls=Command)
 @click.argument("file", type=click.File("rb"))
-@click.option("--dry-run", is_flag=True, help=f"Only show the plan. Exit with {DRIFT} if it has changes.")
+@click.option("--dry-run", is_flag=True, help=f"Only show the plan. Exit with {DRIFT} if there are changes.")
 @click.option(
     "--prune",
     is_flag=True,
-    help="Also remove the rules, members, quotas, issuers and queue defaults that FILE lacks; reset such"
-    " settings.",
+    help="Also remove rules, members, quotas, issuers and queue defaults that are not in FILE, and reset"
+    " omitted settings.",
 )
 @click.option(
-    "--delete", is_flag=True, help="Also delete the topics and queues that FILE lacks, with their data."
+    "--delete", is_flag=True, help="Also delete topics and queues that are not in FILE, including their data."
 )
 @click.option("--lower-retention", is_flag=True, help="Allow changes that delete data sooner.")
 @common_with_long_timeout
 def command(
     common: CommonOptions, file: BinaryIO, *, dry_run: bool, prune: bool, delete: bool, lower_retention: bool
 ) -> int:
-    """Make the topics, queues, issuers, members, rules and quotas match FILE, which `millpond export` prints.
+    """Update topics, queues, issuers, members, rules and quotas to match a FILE from `millpond export`.
 
-    It checks all of FILE, shows its plan, and carries it out. If FILE has a mistake, nothing is changed.
-    Anything that is not in FILE is kept, unless you pass --prune or --delete. Even those skip a section that
-    FILE leaves out entirely. What apps and gateways manage is always left alone. FILE may be - for standard
-    input.
+    The command validates the whole file, prints a plan and applies it. If FILE is invalid, nothing is
+    changed. Resources not in FILE are kept unless you pass --prune or --delete, and both options skip
+    sections that FILE omits entirely. Resources managed by apps and gateways are never changed. Use - to read
+    standard input.
 
     Examples:
       millpond apply cluster.yaml

@@ -44,26 +44,26 @@ EVERY_SECONDS_MAX: Final = 366 * 24 * 3600
     "--topic",
     metavar="NAME",
     multiple=True,
-    help="Only this topic, with its priority and dead-letter topics. Can be repeated.",
+    help="Back up only this topic and its priority and dead-letter topics. Can be repeated.",
 )
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
-    help="Remove all but the last N snapshots of this cluster.  [default: keep all]",
+    help="Keep only this cluster's last N snapshots.  [default: keep all]",
 )
 @click.option(
     "--every",
     type=Seconds(min=1, max=EVERY_SECONDS_MAX),
     metavar="DURATION",
-    help="Begin a backup this often, such as 10m, until stopped.  [default: once]",
+    help="Back up at this interval, such as 10m, until stopped.  [default: once]",
 )
 @click.option(
     "--data-dir",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="DIRECTORY",
-    help="Read a stopped broker's data directory, not a cluster. Needs room for a copy of it in TMPDIR.",
+    help="Read a stopped broker's data directory instead of a cluster. Requires space for a copy in TMPDIR.",
 )
-@click.option("--dry-run", is_flag=True, help="Only say what would be copied.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be copied.")
 @common_with_long_timeout
 def command(
     common: CommonOptions,
@@ -77,19 +77,19 @@ def command(
 ) -> int:
     """Back up a running cluster to a directory or an object store, as a new snapshot.
 
-    A snapshot has topics with their settings and records, the offsets of groups, work queues with their
-    progress, scheduled messages, users, tokens, rules and quotas. Only what earlier snapshots lack is copied.
-    After an interruption, the same command resumes. Anyone who can read the backups can read all records.
+    A snapshot contains topics with their settings and records, group offsets, work queues with their
+    progress, scheduled messages, users, tokens, rules and quotas. Backups are incremental. To resume an
+    interrupted backup, rerun the command. Anyone who can read the backups can read all records.
 
-    A partition that is down does not stop the backup. The snapshot is incomplete then, the command says what
-    is missing, and its exit status is 3.
+    An unavailable partition does not stop the backup. The command writes an incomplete snapshot, reports what
+    is missing and exits with status 3.
 
-    With --every, only a failure of the first backup ends the command. Later ones are reported, and the next
-    backup goes on from there. The interval is at least 1s, and counts from one start to the next. If a backup
-    takes longer, the next starts at once.
+    With --every, the command exits if the first backup fails. Later failures are only reported, and the next
+    backup resumes the work. The interval is measured between start times and must be at least 1s. If a backup
+    takes longer, the next starts immediately.
 
-    URLs are file:///PATH, and s3://BUCKET/PATH, gs://… and az://…, with credentials from that cloud's usual
-    environment variables.
+    Supported URLs are file:///PATH, s3://BUCKET/PATH, gs://… and az://…. Credentials come from the cloud
+    provider's standard environment variables.
 
     Examples:
       millpond backup /mnt/backups --keep 14

@@ -55,9 +55,9 @@ class BenchOptions:
 
 @click.group("bench", cls=CommandGroup)
 def command() -> None:
-    """Measure the throughput and latency of a cluster.
+    """Measure cluster throughput and latency.
 
-    Each benchmark creates a topic and deletes it at the end, unless you name one with --topic.
+    Each benchmark creates a topic and deletes it afterward, unless you specify --topic.
 
     Examples:
       millpond bench produce --records 1000000 --size 100
@@ -96,13 +96,13 @@ def _with_bench_options(
             show_default=True,
             help="Size at which a batch is sent.",
         ),
-        click.option("--replicas", type=click.IntRange(min=1), help="Replicas of the created topic."),
+        click.option("--replicas", type=click.IntRange(min=1), help="Replication factor for the new topic."),
         click.option(
             "--partitions",
             type=click.IntRange(min=1),
             default=3,
             show_default=True,
-            help="Partitions of the created topic.",
+            help="Partition count for the new topic.",
         ),
         click.option("--topic", help="An existing topic to use; it is not deleted."),
         common,
@@ -126,7 +126,8 @@ def _with_bench_options(
 async def produce(client: Client, load: BenchOptions) -> dict[str, Any]:
     """Measure how many records per second can be produced.
 
-    Records are sent with acks=all, as fast as the producer accepts them, until the last acknowledgement.
+    Records are sent with acks=all, as fast as the producer accepts them. Timing ends at the last
+    acknowledgement.
 
     Examples:
       millpond bench produce
@@ -169,7 +170,7 @@ async def consume(client: Client, load: BenchOptions) -> dict[str, Any]:
 @command.command("latency")
 @_with_bench_options(LATENCY_RECORDS, LATENCY_RECORDS_MAX)
 async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
-    """Measure how long an acknowledgement takes.
+    """Measure acknowledgement latency.
 
     Records are sent one at a time, with acks=all.
 
@@ -200,10 +201,10 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
 
 @command.command("load")
 @click.option(
-    "--rate", type=click.FloatRange(1, 100_000), default=500, show_default=True, help="Messages a second."
+    "--rate", type=click.FloatRange(1, 100_000), default=500, show_default=True, help="Messages per second."
 )
 @click.option(
-    "--seconds", type=click.FloatRange(1, 3600), default=30, show_default=True, help="For how long."
+    "--seconds", type=click.FloatRange(1, 3600), default=30, show_default=True, help="Test duration."
 )
 @click.option("--size", type=click.IntRange(min=8), default=200, show_default=True, help="Size in bytes.")
 @click.option(
@@ -211,14 +212,14 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
     type=click.FloatRange(min=0, min_open=True),
     default=250,
     show_default=True,
-    help="The time within which 99 of 100 messages must be handled.",
+    help="Maximum allowed p99 latency for handling a message.",
 )
 @common
 def load(common: CommonOptions, *, rate: float, seconds: float, size: int, p99_ms: float) -> None:
     """Run a load test: send and process messages at a steady rate.
 
-    The messages go through a work queue of their own, which is deleted at the end. The exit status is 1 if
-    one is lost or refused, or if handling them takes too long.
+    The test uses a dedicated work queue, which is deleted afterward. The exit status is 1 if a message is
+    lost or rejected, or if latency is too high.
 
     Examples:
       millpond bench load

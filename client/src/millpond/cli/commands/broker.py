@@ -23,12 +23,12 @@ from millpond.wire._loading import loading
 @click.option(
     "--lose-records", is_flag=True, help="With --alone: continue even if records are known to be missing."
 )
-@click.option("--dry-run", is_flag=True, help="With --alone: only say what may be missing.")
+@click.option("--dry-run", is_flag=True, help="With --alone: only report what may be missing.")
 def command(config: Path | None, **flags: bool) -> int:
     """Run one broker in the foreground, until Ctrl-C or SIGTERM stops it cleanly.
 
-    When it is ready, it prints one line of JSON with its addresses on standard output; its log goes to
-    standard error. Every setting of the file can also be set in the environment, as MILLPOND_SECTION__KEY.
+    When the broker is ready, it prints its addresses to standard output as one line of JSON. Logs go to
+    standard error. Any setting can also be supplied as an environment variable, MILLPOND_SECTION__KEY.
 
     Examples:
       millpond broker --config broker.toml

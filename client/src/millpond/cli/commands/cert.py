@@ -21,7 +21,7 @@ CLIENT: Final = "admin"
     "brokers",
     metavar="NAME[,NAME…]",
     multiple=True,
-    help="Make a certificate for the broker with these host names and IP addresses. Can be repeated."
+    help="Create a certificate for the broker with these host names and IP addresses. Can be repeated."
     "  [default: one for this machine]",
 )
 @click.option(
@@ -29,7 +29,7 @@ CLIENT: Final = "admin"
     "clients",
     metavar="NAME",
     multiple=True,
-    help=f"Make a certificate for the client of this name. Can be repeated.  [default: {CLIENT}]",
+    help=f"Create a certificate for this client name. Can be repeated.  [default: {CLIENT}]",
 )
 @click.option(
     "--directory",
@@ -37,10 +37,10 @@ CLIENT: Final = "admin"
     type=click.Path(path_type=Path, file_okay=False),
     default=DIRECTORY,
     show_default=True,
-    help="Where the files are written.",
+    help="Output directory.",
 )
 @click.option(
-    "--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long they are valid."
+    "--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="Certificate lifetime."
 )
 @click.option(
     "-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help=FORMATS_HELP
@@ -48,12 +48,13 @@ CLIENT: Final = "admin"
 def command(
     brokers: tuple[str, ...], clients: tuple[str, ...], directory: Path, days: int, output: str
 ) -> None:
-    """Make certificates for a cluster of your own, signed by a private authority.
+    """Create certificates for your cluster, signed by a private certificate authority (CA).
 
-    The authority, ca.crt and ca.key, is created on the first run. Give ca.crt to all brokers and clients, and
-    to each its own certificate and key. Keep ca.key to yourself: it makes certificates for anybody.
+    The first run creates the CA (ca.crt and ca.key). Each broker and client needs ca.crt plus its own
+    certificate and key. Keep ca.key secret, because it can sign certificates for any identity.
 
-    The same command again renews certificates and keeps their keys. Brokers read them without a restart.
+    Rerun the command to renew the certificates with their existing keys. Brokers reload them without a
+    restart.
 
     Examples:
       millpond cert

@@ -26,13 +26,13 @@ _LINE: Final = re.compile(r"^.*$", re.MULTILINE)
     type=click.IntRange(1, 1 << 14),
     default=FILE_MIB_MAX,
     show_default=True,
-    help="Refuse a larger history. All of it is held in memory.",
+    help="Maximum history size. The whole history is loaded into memory.",
 )
 def command(history: BinaryIO, mib_max: int) -> int:
-    """Check a HISTORY of sends and reads for lost, repeated or reordered records, and broken transactions.
+    """Check a HISTORY of sends and reads for lost, duplicate or reordered records and broken transactions.
 
-    The file has one JSON object a line, for each thing that a client did or was told.
-    docs/reference/cli.md shows how to write one. The exit status is 1 if something is wrong.
+    Each line of the file is a JSON object describing a client operation or response. See
+    docs/reference/cli.md for the format. The exit status is 1 if the check fails.
 
     Examples:
       millpond check history.jsonl

@@ -54,7 +54,7 @@ POLL_TIMEOUT_SECONDS_MIN: Final = 1.0
 
 @click.group("cluster", cls=CommandGroup)
 def command() -> None:
-    """Show the state of the cluster, and manage leaders and voters.
+    """Show cluster status, and manage leaders and voters.
 
     Examples:
       millpond cluster status
@@ -106,14 +106,14 @@ def _stale_status_text(status: ClusterStatus) -> str:
 @command.command("status")
 @common
 def status(common: CommonOptions) -> None:
-    """Show whether the cluster is healthy, and what to do if not.
+    """Show cluster health and how to fix any problems.
 
-    A partition is under-replicated while some of its replicas are not in sync, and under min-insync while it
-    refuses records with acks=all because too few are. Each broker is asked directly, for two seconds at most.
-    If no majority of the voters can be reached, the last known state is shown. The exit status is 0 whether
-    or not the cluster is healthy, and 1 if no broker answers. It also names full queues, and topics that have
-    refused writes in the last minute. It names tasks and queues that keep failing, groups and queues that are
-    behind, and a role such as standby. None of these makes the cluster unhealthy.
+    A partition is under-replicated when some replicas are out of sync, and under min-insync when too few are
+    in sync to accept writes with acks=all. Each broker is queried directly, with a two-second timeout.
+    Without a reachable quorum of voters, the last known state is shown. The exit status is 0 even if the
+    cluster is unhealthy, and 1 if no broker responds. The output also lists full queues, topics that rejected
+    writes in the last minute, tasks and queues that keep failing, lagging groups and queues, and any cluster
+    role, such as standby. None of these makes the cluster unhealthy.
 
     Examples:
       millpond cluster status
@@ -199,7 +199,7 @@ def status(common: CommonOptions) -> None:
     metavar="N",
     type=click.IntRange(min=1),
     default=1,
-    help="Also wait until this many brokers run. Use it for new brokers that have not joined yet.",
+    help="Also wait until N brokers are running. Useful when new brokers have not joined yet.",
 )
 @click.option("--racks", is_flag=True, help="Also wait until every broker has a rack.")
 @click.option(
@@ -213,11 +213,11 @@ def status(common: CommonOptions) -> None:
 )
 @common
 def wait(common: CommonOptions, brokers_min: int, seconds_max: float, *, racks: bool) -> None:
-    """Wait until the cluster is healthy, so that the next broker may be restarted.
+    """Wait until the cluster is healthy and it is safe to restart the next broker.
 
-    Healthy means the same as in `cluster status`: the brokers run and all replicas are in sync. It also waits
-    while no broker answers, and says on standard error what it waits for. The exit status is 1 if the time
-    runs out.
+    As in `cluster status`, healthy means that the brokers are running and all replicas are in sync. The
+    command keeps waiting if no broker responds, and reports what it is waiting for on standard error. The
+    exit status is 1 on timeout.
 
     Examples:
       millpond cluster wait
@@ -311,17 +311,17 @@ def status_of(brokers: Sequence[BrokerDescription], topics: Sequence[TopicDescri
 @click.option(
     "--unclean",
     is_flag=True,
-    help="Elect any running replica where there is no leader. Records that it does not have are lost.",
+    help="Elect any running replica for leaderless partitions. Records missing from that replica are lost.",
 )
 @common
 def elect_leaders(
     common: CommonOptions, topic: str | None, partition: tuple[int, ...], *, unclean: bool
 ) -> None:
-    """Make preferred replicas the leaders of their partitions.
+    """Elect preferred replicas as partition leaders.
 
-    Prints the partitions that have a new leader. The cluster does this by itself some seconds after a broker
-    has returned. Use --unclean only for partitions whose in-sync replicas are permanently lost: it elects any
-    running replica, and acknowledged records that this one does not have are lost.
+    Prints the partitions whose leader changed. The cluster runs this election automatically a few seconds
+    after a broker rejoins. Use --unclean only for partitions whose in-sync replicas are permanently lost: it
+    elects any running replica, so acknowledged records missing from that replica are lost.
 
     Examples:
       millpond cluster elect-leaders
@@ -353,10 +353,10 @@ def _print_new_leaders(common: CommonOptions, led: Mapping[TopicPartition, int])
 @click.argument("broker", type=click.IntRange(min=1))
 @common
 def drain(common: CommonOptions, broker: int) -> None:
-    """Move leaders away from BROKER, before maintenance.
+    """Move partition leadership off BROKER before maintenance.
 
-    Prints the new leaders. The broker continues as a follower, and its partitions prefer other leaders from
-    then on. If it still leads partitions because no other replica of them is in sync, the exit status is 1.
+    Prints the new leaders. The broker stays a follower and is no longer the preferred leader for its
+    partitions. The exit status is 1 if it still leads a partition because no other replica is in sync.
 
     Examples:
       millpond cluster drain 2
@@ -386,16 +386,16 @@ def drain(common: CommonOptions, broker: int) -> None:
     "--throttle",
     type=click.FloatRange(0, 1e6, min_open=True),
     metavar="MIB",
-    help="Copy at most this many MiB a second.  [initially: 20]",
+    help="Copy rate limit, in MiB per second.  [initially: 20]",
 )
 @common
 def balance(
     common: CommonOptions, switch: str | None, replace_after: str | None, throttle: float | None
 ) -> None:
-    """Turn the automatic balancing of replicas on or off, or show its state.
+    """Turn automatic replica balancing on or off, or show its status.
 
-    While this is on, a new broker gets its share, and a broker that stays away is replaced by the others.
-    `off` pauses it: the moves that have begun go on, and no others begin.
+    When balancing is on, new brokers receive their share of replicas, and replicas on a broker that stays
+    down are rebuilt elsewhere. `off` pauses balancing: moves in progress continue, but no new ones start.
 
     Examples:
       millpond cluster balance on
@@ -424,26 +424,24 @@ def balance(
     "--without",
     type=click.IntRange(min=1),
     multiple=True,
-    help="A broker to move all replicas away from. Can be repeated.",
+    help="Move all replicas off this broker. Can be repeated.",
 )
-@click.option(
-    "--replicas", type=click.IntRange(min=1), help="Replicas of each partition.  [default: as many as it has]"
-)
+@click.option("--replicas", type=click.IntRange(min=1), help="Replicas per partition.  [default: unchanged]")
 @click.option(
     "--throttle",
     type=click.FloatRange(0, min_open=True),
     metavar="MIB",
-    help="Copy at most this many MiB a second.",
+    help="Copy rate limit, in MiB per second.",
 )
 @click.option(
     "--at-once",
     type=click.IntRange(min=1),
     default=10,
     show_default=True,
-    help="Partitions to move together.",
+    help="Number of partitions to move concurrently.",
 )
 @click.option("--dry-run", is_flag=True, help="Only print the moves.")
-@click.option("--cancel", is_flag=True, help="Undo the moves that are under way.")
+@click.option("--cancel", is_flag=True, help="Roll back moves in progress.")
 @common
 def rebalance(
     common: CommonOptions,
@@ -455,11 +453,11 @@ def rebalance(
     dry_run: bool,
     cancel: bool,
 ) -> None:
-    """Spread the replicas of all partitions over the running brokers.
+    """Distribute all partition replicas across the running brokers.
 
-    Use it after brokers were added, and with --without before one is removed for good. Prints the moves.
-    Producers and consumers are not interrupted. After an interruption, the moves that have begun go on, and
-    the same command does the rest.
+    Run this after adding brokers, or with --without before decommissioning one. Prints the moves. Producers
+    and consumers keep running. If the command is interrupted, moves in progress continue; rerun it to finish
+    the rest.
 
     Examples:
       millpond cluster rebalance --dry-run
@@ -514,7 +512,7 @@ def _cancel_moves(common: CommonOptions) -> None:
 @click.argument("broker", type=click.IntRange(min=1))
 @common
 def add_voter(common: CommonOptions, broker: int) -> None:
-    """Make BROKER a voter for the cluster's metadata.
+    """Add BROKER as a voter in the metadata quorum.
 
     Prints the voters. The broker must be running and able to reach the others. Add one voter at a time; three
     voters tolerate the loss of one, five the loss of two.
@@ -533,10 +531,10 @@ def add_voter(common: CommonOptions, broker: int) -> None:
 @click.argument("broker", type=click.IntRange(min=1))
 @common
 def remove_voter(common: CommonOptions, broker: int) -> None:
-    """Remove BROKER, running or not, from the voters.
+    """Remove a running or stopped BROKER from the metadata quorum.
 
-    Prints the remaining voters. The broker can continue to store partitions, but its data directory can never
-    vote again. To replace a voter that is lost, remove it and add another broker.
+    Prints the remaining voters. The broker can continue to store partitions, but can never vote again with
+    the same data directory. To replace a lost voter, remove it and add another broker.
 
     Examples:
       millpond cluster remove-voter 2
@@ -550,14 +548,14 @@ def remove_voter(common: CommonOptions, broker: int) -> None:
 
 @command.command("forget")
 @click.argument("broker", type=click.IntRange(min=1))
-@click.option("--lose-records", is_flag=True, help="Accept the loss of records that were only on its disk.")
+@click.option("--lose-records", is_flag=True, help="Accept losing records stored only on this broker.")
 @common
 def forget(common: CommonOptions, broker: int, *, lose_records: bool) -> None:
-    """Remove BROKER, which has stopped for good.
+    """Remove a permanently stopped BROKER from the cluster.
 
-    First move its replicas away (rebalance --without), and remove it from the voters. With --lose-records, a
-    broker that still has replicas stays a member, and can rejoin with an empty data directory. Records that
-    only its old directory had are lost. The old directory is refused from then on.
+    First move its replicas elsewhere (rebalance --without) and remove it as a voter. With --lose-records, a
+    broker that still has replicas remains a member and can rejoin with an empty data directory. Records
+    stored only in the old directory are lost, and that directory is permanently rejected.
 
     Examples:
       millpond cluster forget 2

@@ -48,7 +48,7 @@ def _parse_fields(
 @click.option(
     "--group",
     metavar="GROUP",
-    help="Share the topic with the other members of this group, and continue from its offsets.",
+    help="Consume as a member of this group, resuming from its offsets.",
 )
 @click.option(
     "--partition",
@@ -70,12 +70,12 @@ def _parse_fields(
     "--until",
     callback=position("end"),
     metavar="end|OFFSET|TIME",
-    help="Where to stop in each partition. The record there is not printed.",
+    help="Where to stop in each partition (exclusive).",
 )
 @click.option(
     "--last",
     type=click.IntRange(1, LAST_MAX),
-    help="Print the last N records of all partitions together, the oldest first. With --follow, go on.",
+    help="Print the last N records across all partitions, oldest first. With --follow, keep reading.",
 )
 @click.option("--max-records", type=click.IntRange(min=0), metavar="N", help="Stop after N records.")
 @click.option(
@@ -90,13 +90,13 @@ def _parse_fields(
     metavar="FIELD,…",
     help=f"Fields to print, separated by tabs: {', '.join(FIELDS)}.  [default: value]",
 )
-@click.option("--exact", is_flag=True, help="Print values as they are stored, without adding newlines.")
+@click.option("--exact", is_flag=True, help="Print values exactly as stored, without adding newlines.")
 @click.option(
     "--isolation",
     type=click.Choice(["committed", "uncommitted"]),
     default="committed",
     show_default=True,
-    help="With uncommitted, also print records of open and aborted transactions.",
+    help="With uncommitted, also print records from open and aborted transactions.",
 )
 @common_with(
     f"How many seconds to wait for the cluster.  [default: {TIMEOUT_SECONDS:g}; with --follow: to connect]"
@@ -116,21 +116,21 @@ def command(
     exact: bool,
     isolation: str,
 ) -> None:
-    """Print the records of TOPIC.
+    """Print records from TOPIC.
 
-    Each value is printed as it is, followed by a newline. With -o json each record is an object with topic,
+    Each value is printed unchanged, followed by a newline. With -o json each record is an object with topic,
     partition, offset, timestamp, key, value and headers, which `millpond produce --input json` can read.
-    Bytes that are not UTF-8 are written as {"base64": "…"}. Records of one partition are printed in order.
-    A terminal shows control characters as escapes; pipes and files get the bytes.
+    Bytes that are not UTF-8 are written as {"base64": "…"}. Records within a partition are printed in order.
+    Control characters are escaped on a terminal; pipes and files receive raw bytes.
 
-    Avro and Protobuf values are printed as JSON. With -o json that is "decoded", beside the bytes in "value".
+    Avro and Protobuf values are printed as JSON. With -o json, "decoded" holds the JSON and "value" holds the
+    bytes.
 
-    With --group, --from applies only to partitions without a committed offset. What was printed is committed
-    every second and at the end.
+    With --group, --from applies only to partitions without a committed offset. Offsets of printed records are
+    committed every second and on exit.
 
-    Without --follow, it waits for open transactions, and stops after the records that were committed when it
-    started. With --follow, it continues after the cluster was unreachable, unless that takes longer than
-    --timeout.
+    Without --follow, the command waits for open transactions and stops after the records that were committed
+    when it started. With --follow, it resumes after a cluster outage, unless the outage exceeds --timeout.
 
     Examples:
       millpond consume orders

@@ -14,10 +14,10 @@ from millpond.cli.session import CommonOptions, common, with_client
 @click.command("export", cls=Command)
 @common
 def command(common: CommonOptions) -> None:
-    """Print the topics, queues, issuers, members, rules and quotas as one YAML file, for `millpond apply`.
+    """Export topics, queues, issuers, members, rules and quotas as one YAML file for `millpond apply`.
 
-    The file has no records, tokens or users, and nothing that apps and gateways manage themselves. Webhooks
-    and their secrets appear as the names of environment variables. You must be an administrator.
+    The file excludes records, tokens, users, and resources managed by apps and gateways. Webhooks and their
+    secrets appear as environment variable names. You must be an administrator.
 
     Examples:
       millpond export > cluster.yaml

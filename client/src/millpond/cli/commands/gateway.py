@@ -25,56 +25,57 @@ DELIVERY_SECONDS: Final = 5.0
 @click.option(
     "--http",
     metavar="HOST:PORT",
-    help=f"Where to serve HTTP. Port 0 chooses a free one.  [default: {HTTP}, if nothing else is served]",
+    help=f"HTTP listen address. Port 0 picks a free port.  [default: {HTTP}, if nothing else is served]",
 )
 @click.option(
     "--schemas",
     metavar="HOST:PORT",
-    help="Where to serve the schema registry by itself, for clients that cannot add /schemas to its address.",
+    help="Separate listen address for the schema registry, for clients that cannot append /schemas to"
+    " the URL.",
 )
 @click.option(
     "--allow-host",
     "names",
     metavar="NAME",
     multiple=True,
-    help="Another host name that requests may use, such as that of a proxy. See --check-host.",
+    help="Additional host name to accept in requests, such as a proxy's. See --check-host.",
 )
 @click.option(
     "--check-host",
     "checks_host",
     is_flag=True,
-    help="Reject HTTP requests for host names other than localhost and those of --allow-host, to prevent DNS"
-    " rebinding. A gateway that listens on loopback always does.",
+    help="Prevent DNS rebinding by rejecting HTTP requests unless the host is localhost or listed in"
+    " --allow-host. Always enabled when listening on loopback.",
 )
 @click.option(
     "--allow-origin",
     "origins",
     metavar="ORIGIN",
     multiple=True,
-    help="Another site whose pages may call over HTTP (CORS), such as https://shop.example, or * for all.",
+    help="Additional allowed CORS origin, such as https://shop.example, or * for all.",
 )
 @click.option(
     "--http-certificate",
     type=click.Path(exists=True, dir_okay=False),
-    help="A certificate, to serve HTTPS. It is read again when it changes.",
+    help="TLS certificate for HTTPS. Reloaded when it changes.",
 )
 @click.option(
     "--http-key",
     type=click.Path(exists=True, dir_okay=False),
-    help="Its private key, unless it is in the same file.",
+    help="Private key, if not included in the certificate file.",
 )
-@click.option("--mqtt", metavar="HOST:PORT", help="Where to serve MQTT, also over WebSockets.")
+@click.option("--mqtt", metavar="HOST:PORT", help="Listen address for MQTT, including MQTT over WebSockets.")
 @click.option(
     "--mqtt-certificate",
     "mqtt_certificate_file",
     type=click.Path(exists=True, dir_okay=False),
-    help="A certificate, to encrypt MQTT. It is read again when it changes.",
+    help="TLS certificate for MQTT. Reloaded when it changes.",
 )
 @click.option(
     "--mqtt-key",
     "mqtt_key_file",
     type=click.Path(exists=True, dir_okay=False),
-    help="Its private key, unless it is in the same file.",
+    help="Private key, if not included in the certificate file.",
 )
 @click.option(
     "--mqtt-keep-alive",
@@ -83,63 +84,63 @@ DELIVERY_SECONDS: Final = 5.0
     type=click.IntRange(1, 65_535),
     default=60,
     show_default=True,
-    help="The longest keep-alive of clients of version 5. Those that ask for more are given this one.",
+    help="Maximum keep-alive for MQTT 5 clients. Longer intervals are capped at this value.",
 )
 @click.option(
     "--mqtt-refuse",
     "mqtt_refused_filters",
     metavar="FILTER",
     multiple=True,
-    help="A topic filter that nobody may subscribe to.",
+    help="Reject subscriptions to this topic filter.",
 )
 @click.option(
     "--mqtt-create/--no-mqtt-create",
     "mqtt_creates_queues",
     default=True,
-    help="Whether a work queue is made when it is first used, as $queue/NAME.  [default: yes]",
+    help="Create a work queue when $queue/NAME is first used.  [default: yes]",
 )
 @click.option(
     "--mqtt-anonymous/--no-mqtt-anonymous",
     "mqtt_allows_anonymous",
     default=True,
-    help="Whether MQTT clients without a credential get in, with the gateway's own rights.  [default: yes]",
+    help="Allow anonymous MQTT clients, which get the gateway's own permissions.  [default: yes]",
 )
 @click.option(
     "--mqtt-on-demand",
     "mqtt_is_on_demand",
     is_flag=True,
-    help="Make the topics that MQTT needs when the first client comes, and not at the start.",
+    help="Create the topics that MQTT needs when the first client connects, not at startup.",
 )
-@click.option("--kafka", metavar="HOST:PORT", help="Where to serve Kafka clients.")
+@click.option("--kafka", metavar="HOST:PORT", help="Listen address for Kafka clients.")
 @click.option(
     "--kafka-advertise",
     "kafka_advertised",
     metavar="HOST:PORT",
-    help="The address that Kafka clients connect to, if it differs from --kafka.",
+    help="Address advertised to Kafka clients, if different from --kafka.",
 )
 @click.option(
     "--kafka-certificate",
     "kafka_certificate_file",
     type=click.Path(exists=True, dir_okay=False),
-    help="A certificate, to encrypt Kafka connections. It is read again when it changes.",
+    help="TLS certificate for Kafka connections. Reloaded when it changes.",
 )
 @click.option(
     "--kafka-key",
     "kafka_key_file",
     type=click.Path(exists=True, dir_okay=False),
-    help="Its private key, unless it is in the same file.",
+    help="Private key, if not included in the certificate file.",
 )
 @click.option(
     "--kafka-create/--no-kafka-create",
     "kafka_creates_topics",
     default=True,
-    help="Whether to create a topic when a Kafka client asks for it.  [default: yes]",
+    help="Create topics automatically when Kafka clients request them.  [default: yes]",
 )
 @click.option(
     "--kafka-on-demand",
     "kafka_is_on_demand",
     is_flag=True,
-    help="Create the gateways' own topic when the first Kafka client connects, not at the start.",
+    help="Create the gateways' internal topic when the first Kafka client connects, not at startup.",
 )
 @click.option(
     "--max-credentials",
@@ -148,7 +149,7 @@ DELIVERY_SECONDS: Final = 5.0
     type=click.IntRange(1, 10_000),
     default=100,
     show_default=True,
-    help="How many credentials may be in use at each port. Each has its own connections to the brokers.",
+    help="Maximum number of credentials in use per port. Each has its own broker connections.",
 )
 @click.option(
     "--max-reads",
@@ -157,10 +158,10 @@ DELIVERY_SECONDS: Final = 5.0
     type=click.IntRange(1, 100_000),
     default=512,
     show_default=True,
-    help="How many HTTP requests and event streams of one credential may read at once. Each buffers 1 MiB.",
+    help="Maximum concurrent HTTP reads and event streams per credential. Each buffers 1 MiB.",
 )
 @click.option("--exit-with-parent", is_flag=True, hidden=True, help="Stop when standard input is closed.")
-@common_with("How many seconds to try before a message is refused with status 503.  [default: 5]")
+@common_with("How many seconds to retry before rejecting a message with status 503.  [default: 5]")
 def command(
     common: CommonOptions,
     *,
@@ -178,12 +179,12 @@ def command(
 ) -> None:
     """Run a gateway in the foreground, until Ctrl-C or SIGTERM.
 
-    Programs in any language can then produce and consume over HTTP. The routes are described at /docs, and in
-    /openapi.json. With --mqtt, clients of MQTT 3.1.1 and 5.0 can connect, and with --kafka, Kafka clients.
+    The gateway lets programs in any language produce and consume over HTTP. The API is documented at /docs
+    and /openapi.json. Use --mqtt to accept MQTT 3.1.1 and 5.0 clients, and --kafka to accept Kafka clients.
     Several gateways can run side by side.
 
-    A caller that presents a token gets the token's rights. A caller without one gets the gateway's own
-    rights: in a cluster that requires no credentials, that means all rights.
+    A caller that presents a token gets the token's permissions. Other callers get the gateway's own
+    permissions, which means full access if the cluster does not require authentication.
 
     Examples:
       millpond gateway

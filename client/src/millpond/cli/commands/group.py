@@ -43,9 +43,9 @@ def command() -> None:
 @command.command("list")
 @common
 def list_groups(common: CommonOptions) -> None:
-    """List the consumer groups by name, with their lag. `ls` is short for it.
+    """List consumer groups by name, with their lag. Alias: `ls`.
 
-    The lag is a few seconds old, and - until it is first measured. For lag as JSON, use `describe`.
+    Lag values are a few seconds old, and appear as - until first measured. For lag as JSON, use `describe`.
 
     Examples:
       millpond group list
@@ -74,10 +74,10 @@ def list_groups(common: CommonOptions) -> None:
 def describe(common: CommonOptions, group: str) -> None:
     """Show the members of GROUP, and its offset and lag in each partition.
 
-    COMMITTED is the offset of the next record that the group reads. The lag is what it has not read: the
-    number of records, and how many seconds ago the first of them was written. A member is stuck if it has
-    committed nothing for a minute, although it is alive and its lag grows. Below the table are the
-    partitions in which an open transaction holds the group up.
+    COMMITTED is the offset of the next record the group will read. Lag is shown as the number of unread
+    records and the age of the first one in seconds. A member is considered stuck if it is alive but has not
+    committed for a minute while its lag grows. Partitions where an open transaction blocks the group are
+    listed below the table.
 
     Examples:
       millpond group describe billing
@@ -137,11 +137,13 @@ def _describe_blocking_transaction(held_up: HeldUp) -> str:
     "--to",
     callback=position("beginning", "end"),
     metavar="beginning|end|OFFSET|TIME",
-    help="Where the group continues.",
+    help="Position to resume from.",
 )
-@click.option("--shift", type=int, metavar="N", help="Continue N records later, or with -N earlier.")
-@click.option("--dry-run", is_flag=True, help="Print the offsets and change nothing. Members may be running.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation in a terminal.")
+@click.option("--shift", type=int, metavar="N", help="Shift offsets forward by N records, or back with -N.")
+@click.option(
+    "--dry-run", is_flag=True, help="Print the offsets without changing them. Members may be running."
+)
+@click.option("--yes", is_flag=True, help="Skip the interactive confirmation prompt.")
 @common
 def reset_offsets(
     common: CommonOptions,
@@ -154,11 +156,11 @@ def reset_offsets(
     dry_run: bool,
     yes: bool,
 ) -> None:
-    """Move the offsets of GROUP, to replay or skip records. Its members have to be stopped first.
+    """Reset the offsets of GROUP to replay or skip records. Stop its members first.
 
-    Prints the old and new offsets. An offset outside the log is moved to the log's beginning or end. A time
-    in the future is rejected, and so is an offset past the end that looks like a time. In a terminal, it asks
-    for confirmation if the group has only read other topics.
+    Prints the old and new offsets. Out-of-range offsets are clamped to the beginning or end of the log.
+    Future times are rejected, as are offsets past the end that look like timestamps. In a terminal, the
+    command asks for confirmation if the group has only read other topics.
 
     Examples:
       millpond group reset-offsets billing --topic orders --to beginning
@@ -228,7 +230,7 @@ def _print_reset_notes(reset: _Reset, to: object, related: list[str]) -> None:
 @click.argument("group")
 @common
 def delete(common: CommonOptions, group: str) -> None:
-    """Delete GROUP and its offsets. Its members have to be stopped first.
+    """Delete GROUP and its offsets. Stop its members first.
 
     Examples:
       millpond group delete billing

@@ -40,23 +40,23 @@ def _checked_program(_context: click.Context, _parameter: click.Parameter, path:
 @click.command("init", cls=Command)
 @click.argument("hosts", nargs=-1, metavar="HOST...")
 @click.option("--add", is_flag=True, help="Add the machines to the cluster in the directory.")
-@click.option("--renew", is_flag=True, help="Renew the certificates of the machines, by default of all.")
+@click.option("--renew", is_flag=True, help="Renew certificates for the given machines (all by default).")
 @click.option("--upgrade", is_flag=True, help="Write this version's units and scripts into all folders.")
 @click.option(
     "--brokers-per-machine",
     metavar="N",
     type=click.IntRange(1, BROKERS_PER_MACHINE_MAX),
-    help="A broker uses about one core. With --upgrade, raises the number.  [default: 1]",
+    help="Each broker uses about one core. Combine with --upgrade to add brokers.  [default: 1]",
 )
 @click.option(
-    "--install", is_flag=True, help="With --renew: put them on the machines over SSH, without any prompt."
+    "--install", is_flag=True, help="With --renew: install the certificates over SSH without prompting."
 )
 @click.option(
     "--allow",
     "allowed",
     metavar="DOMAIN|NETWORK",
     multiple=True,
-    help="Let the authority sign for the names in this domain, or these addresses, too. Can be repeated.",
+    help="Also allow the CA to sign certificates for this domain or network. Can be repeated.",
 )
 @click.option(
     "--directory",
@@ -64,14 +64,15 @@ def _checked_program(_context: click.Context, _parameter: click.Parameter, path:
     type=click.Path(path_type=Path, file_okay=False),
     default="cluster",
     show_default=True,
-    help="Where the folders are written.",
+    help="Output directory.",
 )
 @click.option(
     "--port",
     type=click.IntRange(1024, PORT_MAX - GATEWAY),
     default=7070,
     show_default=True,
-    help="The port for clients. The next five are used too. Each further broker on a machine adds 10.",
+    help="Client port. The next five ports are also used. Ports increase by 10 for each additional"
+    " broker on a machine.",
 )
 @click.option(
     "--program",
@@ -79,14 +80,14 @@ def _checked_program(_context: click.Context, _parameter: click.Parameter, path:
     default="/opt/millpond/bin/millpond",
     show_default=True,
     callback=_checked_program,
-    help="Where this command is installed on the machines.",
+    help="Path to this command on the target machines.",
 )
 @click.option(
     "--days",
     type=click.IntRange(1, 3650),
     default=365,
     show_default=True,
-    help="How long the certificates are valid.",
+    help="Certificate lifetime.",
 )
 @click.option(
     "-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help=FORMATS_HELP
@@ -106,17 +107,17 @@ def command(
     days: int,
     output: str,
 ) -> None:
-    """Generate the files for a cluster with TLS and tokens, in one folder for each HOST.
+    """Generate files for a cluster secured with TLS and tokens, one folder per HOST.
 
-    A folder has the broker's settings, its certificate and secrets, systemd units for broker and gateway,
-    and install.sh, which installs and starts them. The folder `admin` stays with you: it has your token, and
-    the key that signs certificates. Nothing is overwritten, except certificates by --renew, and units,
-    install.sh and admin/env by --upgrade.
+    Each folder contains the broker's settings, certificate and secrets, systemd units for the broker and
+    gateway, and install.sh, which installs and starts them. Keep the `admin` folder private: it contains your
+    token and the CA key. Existing files are kept, except that --renew overwrites certificates, and --upgrade
+    overwrites units, install.sh and admin/env.
 
-    HOST is the name or address by which clients and brokers reach a machine. Further names for its
-    certificate may follow after commas. The authority signs only for private addresses, private domains such
-    as .internal, and names like those of the first machines: b4 beside b1, any in the domain of
-    b1.example.com, or the neighbours of a public address.
+    HOST is the name or address that clients and brokers use to reach a machine, optionally followed by
+    comma-separated alternative names for its certificate. The CA signs only for private addresses, private
+    domains such as .internal, and names similar to the initial hosts: b4 for b1, any name in the same domain
+    as b1.example.com, or the neighbors of a public address.
 
     Examples:
       millpond init b1 b2 b3

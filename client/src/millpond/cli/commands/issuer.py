@@ -28,7 +28,7 @@ class IssuerGroup(CommandGroup):
 
 @click.group("issuer", cls=IssuerGroup)
 def command() -> None:
-    """Let people and programs sign in with the tokens of an identity provider.
+    """Let users and programs authenticate with tokens from an identity provider.
 
     Examples:
       millpond issuer add corp https://login.example.com --audience millpond
@@ -40,27 +40,27 @@ def command() -> None:
 @click.argument("name")
 @click.argument("url", default="")
 @click.option(
-    "--audience", required=True, help="What a token's claim `aud` must name. Also the console's client id."
+    "--audience", required=True, help="Required value in a token's `aud` claim. Also the console's client ID."
 )
-@click.option("--name-claim", default="sub", show_default=True, help="The claim that names the caller.")
+@click.option("--name-claim", default="sub", show_default=True, help="The claim that identifies the caller.")
 @click.option("--groups-claim", default="", help="The claim that lists the caller's groups.")
-@click.option("--provider-ca", type=click.File("rb"), help="The authority of the provider's certificate.")
+@click.option("--provider-ca", type=click.File("rb"), help="CA certificate used to verify the provider.")
 @click.option(
-    "--kubernetes", is_flag=True, help="Instead of URL: trust the Kubernetes cluster that runs the brokers."
+    "--kubernetes", is_flag=True, help="Trust the Kubernetes cluster that runs the brokers, instead of a URL."
 )
-@click.option("--no-console", is_flag=True, help="Do not offer this provider for signing in to the console.")
+@click.option("--no-console", is_flag=True, help="Do not offer this provider for console sign-in.")
 @click.option(
     "--match-client-id",
     is_flag=True,
     help="If a token has no `aud`, compare its `client_id` with the audience.",
 )
-@click.option("--replace", is_flag=True, help="Replace all settings of an issuer of this name.")
+@click.option("--replace", is_flag=True, help="Replace all settings if the issuer already exists.")
 @common
 def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None, **options: Any) -> None:
-    """Accept the tokens of the OpenID Connect provider at URL.
+    """Accept tokens from the OpenID Connect provider at URL.
 
-    Its callers are named NAME:CALLER, and its groups NAME:group:GROUP. They have no rights until you give
-    them some with `millpond acl`.
+    Its callers are named NAME:CALLER, and its groups NAME:group:GROUP. They have no permissions until you
+    grant some with `millpond acl`.
 
     Examples:
       millpond issuer add corp https://login.example.com --name-claim email --audience millpond
@@ -87,7 +87,7 @@ def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None
 @command.command("list")
 @common
 def list_issuers(common: CommonOptions) -> None:
-    """List the issuers, and when their keys were fetched. `ls` is short for it.
+    """List issuers and when their keys were fetched. Alias: `ls`.
 
     Examples:
       millpond issuer list
@@ -117,7 +117,7 @@ def _row(issuer: IssuerListing) -> tuple[str, ...]:
 @click.argument("name")
 @common
 def remove(common: CommonOptions, name: str) -> None:
-    """Remove the issuer NAME, and end its connections. The rules for its callers stay.
+    """Remove the issuer NAME and close its connections. Rules for its callers are kept.
 
     Examples:
       millpond issuer remove corp

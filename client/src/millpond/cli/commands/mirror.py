@@ -60,8 +60,8 @@ PAUSE_SECONDS: Final = 2.0
 def command() -> None:
     """Replicate a cluster to a standby, and fail over to it.
 
-    The mirror regularly copies a consistent state of the source, called a recovery point. A failover loses
-    what was written after the last one.
+    The mirror periodically copies a consistent view of the source, called a recovery point. Writes made after
+    the last recovery point are lost on failover.
 
     Examples:
       millpond mirror run --from east:7070 -b west:7070
@@ -100,43 +100,43 @@ async def _as_source(opening: Awaitable[Client]) -> AsyncIterator[Client]:
 
 
 @command.command("run")
-@source_options("Some brokers of the source.  [env: MILLPOND_FROM]")
+@source_options("Source bootstrap brokers.  [env: MILLPOND_FROM]")
 @click.option(
     "--every",
     type=Seconds(min=0.05, max=DAY_SECONDS),
     callback=_not_nan,
     default=2.0,
     metavar="DURATION",
-    help="Copy a recovery point this often.  [default: 2s]",
+    help="Interval between recovery points.  [default: 2s]",
 )
 @click.option(
     "--rate",
     type=click.FloatRange(0.001, 1e6),
     callback=_not_nan,
     metavar="MIB",
-    help="Copy at most this many MiB a second.  [default: no limit]",
+    help="Copy rate limit, in MiB per second.  [default: no limit]",
 )
 @click.option(
     "--accept-loss",
     metavar="ID",
-    help="Continue after the source has lost data, and delete that data from the standby too."
-    " The mirror names the id when it stops.",
+    help="Continue after the source has lost data, and delete that data from the standby too. The mirror"
+    " prints the ID when it stops.",
 )
 @common
 def run(
     common: CommonOptions, *, source: Source, every: float, rate: float | None, accept_loss: str | None
 ) -> int:
-    """Continuously copy the source cluster (--from) to the standby (-b). Run it beside the source.
+    """Continuously copy the source cluster (--from) to the standby (-b). Run it near the source.
 
-    It copies topics with their settings, groups, queues, jobs, scheduled messages, schemas and rights. A new
-    standby must have no topics. It can be read, and refuses writes. The mirror waits through outages of
-    either cluster. After a crash, run the same command to resume.
+    The mirror copies topics with their settings, groups, queues, jobs, scheduled messages, schemas and
+    permissions. A new standby must have no topics. Standbys are read-only. If either cluster is unavailable,
+    the mirror waits for it. After a crash, rerun the command to resume.
 
-    It needs the right to administer both. The source gets only the credentials and TLS settings of the
-    options --from-… and the variables MILLPOND_FROM_…, and never those of the standby.
+    The mirror needs `administer` permission on both clusters. Source credentials and TLS settings come only
+    from the --from-… options and MILLPOND_FROM_… variables, never from the standby's settings.
 
-    The exit status is 4 if starting it again cannot help: a promotion or another mirror has taken over, the
-    source has lost data that was already copied, or these clusters cannot be source and standby.
+    The exit status is 4 if restarting will not help: a promotion or another mirror has taken over, the source
+    has lost data that was already copied, or these clusters cannot be paired as source and standby.
 
     Examples:
       millpond mirror run --from east:7070 -b west:7070
@@ -246,13 +246,13 @@ class _MirrorLog(RecordBar):
     type=Seconds(min=0, min_open=True),
     callback=_not_nan,
     metavar="DURATION",
-    help="Exit with status 3 unless this is a standby that is at most this far behind.",
+    help="Exit with status 3 unless the cluster is a standby lagging by at most DURATION.",
 )
 @common
 def status(common: CommonOptions, *, max_age: float | None) -> int:
-    """Show how far a standby is behind its source, and why. For any other cluster, show its role.
+    """Show how far a standby lags behind its source, and why. For any other cluster, show its role.
 
-    It asks only that cluster, so it also works while the source or the mirror is down.
+    Only that cluster is queried, so this works even when the source or mirror is down.
 
     Examples:
       millpond mirror status -b west:7070
@@ -278,23 +278,25 @@ def status(common: CommonOptions, *, max_age: float | None) -> int:
 
 
 @command.command("promote")
-@click.option("--drain", is_flag=True, help="Close the source first, so that nothing is lost.")
+@click.option("--drain", is_flag=True, help="Drain the source first so that no data is lost.")
 @click.option(
     "--drain-timeout",
     type=Seconds(min=0, max=DAY_SECONDS),
     callback=_not_nan,
     metavar="DURATION",
-    help="How long the source's running jobs may take to end.  [default: 60s]",
+    help="Time allowed for the source's running jobs to finish.  [default: 60s]",
 )
 @click.option(
     "--max-age",
     type=Seconds(min=0, min_open=True),
     callback=_not_nan,
     metavar="DURATION",
-    help="Refuse if the standby is further behind than this.",
+    help="Fail if the standby's lag exceeds DURATION.",
 )
-@click.option("--dry-run", is_flag=True, help="Only show what would be kept and lost. The mirror goes on.")
-@source_options("Some brokers of the source.  [default: MILLPOND_FROM, or else those that the mirror had]")
+@click.option(
+    "--dry-run", is_flag=True, help="Only show what would be kept and lost. The mirror keeps running."
+)
+@source_options("Source bootstrap brokers.  [default: MILLPOND_FROM, or the brokers the mirror used]")
 @common_with_long_timeout
 def promote(
     common: CommonOptions,
@@ -305,16 +307,17 @@ def promote(
     dry_run: bool,
     source: Source,
 ) -> int:
-    """Fail over: make a standby writable, and stop its mirror. There is no way back.
+    """Fail over by making a standby writable and stopping its mirror. This cannot be undone.
 
-    What the source has acknowledged since the standby's last recovery point is lost, and the source is not
-    told.
+    Writes that the source acknowledged after the standby's last recovery point are lost. The source is not
+    notified.
 
-    With --drain, the source begins no further job, lets the running ones end, and then refuses writes for
-    good. Nothing is lost. If the drain fails, the source works again, and the mirror has to be started again.
+    With --drain, the source stops starting jobs, lets running jobs finish, and then permanently rejects
+    writes. No data is lost. If the drain fails, the source resumes normal operation and you must restart the
+    mirror.
 
-    After an interruption, run the same command to resume. The exit status is 3 if the standby was promoted,
-    but some data is missing; the output says which.
+    If the command is interrupted, rerun it to resume. The exit status is 3 if the standby was promoted with
+    missing data, which the output lists.
 
     Examples:
       millpond mirror promote -b west:7070 --dry-run
@@ -379,8 +382,8 @@ def promote(
 def retire(common: CommonOptions, *, successor: str) -> None:
     """Make the old source read-only after a failover. It keeps its data, and can be read and backed up.
 
-    It refuses writes, and its workers and group consumers stop. It needs `mirror reset` to become a standby.
-    `mirror reopen --force` opens it again.
+    A retired cluster rejects writes, and its workers and group consumers stop. Use `mirror reset` to make it
+    a standby, or `mirror reopen --force` to reopen it.
 
     Examples:
       millpond mirror retire -b east:7070 --successor west:7070
@@ -430,14 +433,15 @@ async def _say_users(client: Client) -> None:
 @click.option(
     "--yes",
     is_flag=True,
-    help="Do it. Without this, the command only says what it would delete, and who uses the cluster.",
+    help="Confirm the reset. Otherwise, the command only shows what it would delete and who is using the"
+    " cluster.",
 )
 @common_with_long_timeout
 def reset(common: CommonOptions, *, yes: bool) -> None:
-    """Delete all topics of a cluster, permanently, and make it a standby that a mirror can fill.
+    """Permanently delete all topics in a cluster and turn it into a standby for a mirror.
 
-    This is for a cluster that its standby has replaced without a drain. It may have records that exist
-    nowhere else, so back it up first.
+    Use this on the old source after a failover without a drain. It may hold records that exist nowhere else,
+    so back it up first.
 
     Examples:
       millpond mirror reset -b east:7070 --yes
@@ -471,8 +475,7 @@ def reset(common: CommonOptions, *, yes: bool) -> None:
 )
 @common
 def reopen(common: CommonOptions, *, force: bool) -> None:
-    """Make a source writable again after an interrupted `promote --drain`. Its mirror then has to be started
-    again.
+    """Make a source writable again after an interrupted `promote --drain`. Restart its mirror afterward.
 
     Examples:
       millpond mirror reopen -b east:7070

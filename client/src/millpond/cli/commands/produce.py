@@ -40,17 +40,19 @@ SETTLE_SECONDS: Final = 5.0
 @click.command("produce", cls=Command)
 @click.argument("topic")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True), default="-")
-@click.option("--key", metavar="K", help="The key of every record. They all go to one partition.")
-@click.option("--key-separator", metavar="C", help=r"What separates key and value in a line; \t is a tab.")
+@click.option("--key", metavar="K", help="Key for all records, which sends them to one partition.")
 @click.option(
-    "--key-field", metavar="NAME", help="The field or column that has the key, in json-values or csv."
+    "--key-separator", metavar="C", help="Separator between key and value on each line; \\t means tab."
+)
+@click.option(
+    "--key-field", metavar="NAME", help="Field or column containing the key, for json-values or csv input."
 )
 @click.option(
     "--header",
     "headers",
     metavar="NAME=VALUE",
     multiple=True,
-    help="A header of every record. Can be repeated.",
+    help="Header to add to every record. Can be repeated.",
 )
 @click.option(
     "--partition", type=click.IntRange(min=0), help="The partition for all records.  [default: chosen by key]"
@@ -58,13 +60,13 @@ SETTLE_SECONDS: Final = 5.0
 @click.option(
     "--priority",
     type=click.Choice(PRIORITIES),
-    help="How urgent the records are for workers.  [default: normal]",
+    help="Priority of the records in work queues.  [default: normal]",
 )
 @click.option(
     "--ttl",
     type=Seconds(min=0, min_open=True),
     metavar="SECONDS",
-    help="Expire a record that no worker has handled in this time.  [default: no limit]",
+    help="Expire records that no worker has handled within this time.  [default: no limit]",
 )
 @scheduling
 @click.option(
@@ -72,20 +74,20 @@ SETTLE_SECONDS: Final = 5.0
     type=click.Choice(["all", "leader", "none"]),
     default="all",
     show_default=True,
-    help="Which replicas must have a record before it counts as sent: all in sync, the leader, or none.",
+    help="Which replicas must acknowledge a record: all in-sync replicas, the leader, or none.",
 )
 @click.option(
     "--compression",
     type=click.Choice(["none", "gzip", "lz4", "zstd"]),
     default="none",
     show_default=True,
-    help="Compression of the batches that are sent.",
+    help="Compression codec for record batches.",
 )
 @click.option(
     "--input",
     "form",
     type=click.Choice(FORMS),
-    help="What becomes a record; see above.  [default: lines]",
+    help="Input format; see above.  [default: lines]",
 )
 @common_with(
     "How many seconds to wait for the cluster, and for a record to be acknowledged."
@@ -108,32 +110,33 @@ def command(
     compression: str,
     form: str | None,
 ) -> None:
-    """Send the lines of FILE, or of standard input, to TOPIC.
+    """Send lines from FILE or standard input to TOPIC.
 
-    --input says what becomes a record:
+    --input determines what becomes a record:
       lines        each line, without its newline. A file that begins with a byte order mark is read as text.
-      text         each line of text, in UTF-8, UTF-16 or UTF-32 and with any line ends; sent as UTF-8
-      bytes        each line, exactly, whatever the file begins with
+      text         each line of text, in UTF-8, UTF-16 or UTF-32 and with any line endings; sent as UTF-8
+      bytes        each line as raw bytes, however the file begins
       json         each JSON object, one per line or in an array, as described below
       json-values  each element of a JSON array, or each line of JSON, as the value
       csv          each row below the header, as a JSON object of strings. The delimiter is detected.
       file         the whole input
 
-    With json, an object has "value" and optionally "key", "headers" and "timestamp", as `consume -o json`
-    prints them. Key and value are text, {"base64": "…"} for other bytes, or null. Headers are an object or
-    [name, value] pairs. "topic", "partition", "offset" and "decoded" are ignored.
+    With json, each object contains "value" and optionally "key", "headers" and "timestamp", as printed by
+    `consume -o json`. Keys and values are strings, {"base64": "…"} for other bytes, or null. Headers are an
+    object or [name, value] pairs. "topic", "partition", "offset" and "decoded" are ignored.
 
-    With csv, the delimiter can be a comma, semicolon, tab or bar. Cells stay strings, so they do not fit
-    Avro's numbers. A title or a repeated header is skipped, a short row is padded, and a long row is an
-    error.
+    With csv, the delimiter can be a comma, semicolon, tab or pipe. Cells remain strings, so they do not match
+    Avro numeric types. Title rows and repeated headers are skipped, short rows are padded, and long rows
+    cause an error.
 
-    If the topic checks its values against an Avro or Protobuf schema, values in JSON are encoded with it.
+    If the topic validates values against an Avro or Protobuf schema, JSON values are encoded with that
+    schema.
 
-    --delay, --at and --cron schedule the records. Their ids are printed, and `millpond scheduled` lists and
-    cancels them.
+    --delay, --at and --cron schedule the records and print their IDs. Use `millpond scheduled` to list or
+    cancel them.
 
-    Records with the same key, or sent to one --partition, keep their order. Ctrl-C and SIGTERM stop reading,
-    and wait a few seconds for acknowledgements.
+    Records with the same key, or sent to one --partition, keep their order. On Ctrl-C or SIGTERM, the command
+    stops reading and waits a few seconds for acknowledgements.
 
     Examples:
       millpond produce orders < orders.txt

@@ -64,20 +64,20 @@ def _combine_options(*options: Decorator) -> Decorator:
 
 
 _OF_GROUP: Final = click.option(
-    "--group", metavar="GROUP", help="The group of workers.  [default: the only one that the topic has]"
+    "--group", metavar="GROUP", help="Worker group.  [default: the topic's only group]"
 )
 _FILTERS: Final = _combine_options(
-    click.option(
-        "--since", callback=_parse_since, metavar="TIME", help="Only messages that are newer than this."
-    ),
+    click.option("--since", callback=_parse_since, metavar="TIME", help="Only messages newer than TIME."),
     click.option(
         "--reason", metavar="TEXT", help="Only messages whose latest error contains TEXT (case-sensitive)."
     ),
 )
 _ID: Final = click.option(
-    "--id", "message_id", metavar="ID", help="Only the message with this id, such as emails-0-17."
+    "--id", "message_id", metavar="ID", help="Only the message with this ID, such as emails-0-17."
 )
-_DRY_RUN: Final = click.option("--dry-run", is_flag=True, help="Count the messages and change nothing.")
+_DRY_RUN: Final = click.option(
+    "--dry-run", is_flag=True, help="Count the messages without changing anything."
+)
 _CHANGES: Final = _combine_options(
     _ID,
     click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most N messages."),
@@ -92,8 +92,8 @@ _READ_AS: Final[Mapping[Kind, Mapping[str, Any]]] = {
     "text": {},
 }
 _HINTS: Final = {
-    "retries": " Such as 5,1m,1h; 3x means three retries with the default delays.",
-    "webhook_secret": "  [default: a new one, which is printed]",
+    "retries": " For example, 5,1m,1h; 3x means three retries with the default delays.",
+    "webhook_secret": "  [default: generated and printed]",
 }
 
 
@@ -130,9 +130,10 @@ def command() -> None:
 @click.argument("topic", required=False)
 @common
 def list_queues(common: CommonOptions, topic: str | None) -> None:
-    """List the queues of TOPIC, or of all topics, with their backlog and settings. `ls` is short for it.
+    """List queues for TOPIC or all topics, with their backlog and settings. Alias: `ls`.
 
-    BACKLOG counts unfinished messages, of which WAITING wait for a retry. For counts as JSON, use `describe`.
+    BACKLOG counts unfinished messages, including those WAITING for a retry. For counts as JSON, use
+    `describe`.
 
     Examples:
       millpond queue list
@@ -192,11 +193,11 @@ def _changed_settings(settings: QueueSettings) -> str:
 @_OF_GROUP
 @common
 def describe(common: CommonOptions, topic: str, group: str | None) -> None:
-    """Count the messages in the queues of TOPIC, and show their workers.
+    """Show message counts and workers for the queues on TOPIC.
 
-    Messages are ready to be taken, leased to workers, or waiting for their next attempt. Dead ones have
-    failed for good; `redrive` hands them out again. While the queue's filter has messages left to check, a
-    line says that the counts are not final; in JSON, `unjudged` is then above 0.
+    Messages are ready for delivery, leased to workers, or waiting for a retry. Dead letters have failed
+    permanently; use `redrive` to redeliver them. Until the queue's filter has checked every message, the
+    counts are marked as not final, and the JSON field `unjudged` is greater than 0.
 
     Examples:
       millpond queue describe emails
@@ -292,9 +293,9 @@ def _format_delays(delays: Iterable[float]) -> str:
 def alter(
     common: CommonOptions, topic: str, *, group: str | None, unset: tuple[str, ...], **settings: Any
 ) -> None:
-    """Change settings of a queue. Running workers need no restart.
+    """Change a queue's settings without restarting its workers.
 
-    With --group, a queue can be set up before its first worker comes.
+    With --group, you can configure a queue before its first worker connects.
 
     Examples:
       millpond queue alter emails --retries 5,60,3600 --rate 50
@@ -327,13 +328,13 @@ def alter(
 @command.command("defaults")
 @click.argument("pattern", required=False)
 @_SETTINGS
-@click.option("--remove", is_flag=True, help="Forget the defaults of PATTERN.")
+@click.option("--remove", is_flag=True, help="Remove the defaults for PATTERN.")
 @common
 def defaults(common: CommonOptions, pattern: str | None, *, remove: bool, **settings: Any) -> None:
-    """Show the default settings of new queues, or set them for topics that match PATTERN.
+    """Show the default settings for new queues, or set them for topics that match PATTERN.
 
-    In PATTERN, * stands for any text; the longest matching pattern wins. The settings replace all earlier
-    defaults of PATTERN. Existing queues do not change.
+    In PATTERN, * matches any string; the longest matching pattern wins. The settings replace all previous
+    defaults for PATTERN. Existing queues do not change.
 
     Examples:
       millpond queue defaults
@@ -380,7 +381,7 @@ def defaults(common: CommonOptions, pattern: str | None, *, remove: bool, **sett
 )
 @common
 def peek(common: CommonOptions, topic: str, *, group: str | None, **only: Any) -> None:
-    """Look at messages in a queue without taking them.
+    """Inspect messages in a queue without consuming them.
 
     Examples:
       millpond queue peek emails
@@ -414,8 +415,8 @@ def retry(
 ) -> None:
     """Retry failed messages now, instead of after their retry delay.
 
-    The attempt counts as one of their retries. Stop the workers of an ordered queue first. For dead letters,
-    use `redrive`.
+    The attempt counts toward the retry limit. If the queue is ordered, stop its workers first. For dead
+    letters, use `redrive`.
 
     Examples:
       millpond queue retry emails
@@ -432,18 +433,18 @@ def retry(
 @click.argument("topic")
 @_OF_GROUP
 @click.option(
-    "--since", callback=_parse_since, required=True, metavar="TIME", help="Replay what was sent since then."
+    "--since", callback=_parse_since, required=True, metavar="TIME", help="Replay messages sent since TIME."
 )
 @_DRY_RUN
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation in a terminal.")
+@click.option("--yes", is_flag=True, help="Skip the interactive confirmation prompt.")
 @common
 def replay(
     common: CommonOptions, topic: str, *, group: str | None, since: int | datetime, dry_run: bool, yes: bool
 ) -> None:
-    """Deliver finished messages again, including purged and dead ones.
+    """Redeliver finished messages, including purged messages and dead letters.
 
-    It prints their number first, and asks for confirmation in a terminal. Other groups are not affected.
-    Queues of tasks cannot be replayed.
+    Prints the message count first and, in a terminal, asks for confirmation. Other groups are not affected.
+    Task queues cannot be replayed.
 
     Examples:
       millpond queue replay orders --since -1d --dry-run
@@ -498,9 +499,9 @@ async def _print_replay_notes(client: Client, topic: str, group: str, since: dat
 def redrive(
     common: CommonOptions, topic: str, *, group: str | None, message_id: str | None, **only: Any
 ) -> None:
-    """Retry dead letters: put all or some of them back into the queue.
+    """Retry some or all dead letters by returning them to the queue.
 
-    For messages that still wait for a retry, use `retry`; for finished ones, `replay`.
+    Use `retry` for messages still awaiting a retry, and `replay` for finished messages.
 
     Examples:
       millpond queue redrive emails
@@ -526,10 +527,10 @@ def redrive(
 def purge(
     common: CommonOptions, topic: str, *, group: str | None, message_id: str | None, **only: Any
 ) -> None:
-    """Discard messages from a queue without processing them. Other groups still get them.
+    """Discard messages from a queue without processing them. Other groups still receive them.
 
-    It covers all priorities. It names what it leaves, such as dead letters and scheduled messages, and how to
-    remove that.
+    All priorities are purged. The output lists what remains, such as dead letters and scheduled messages, and
+    how to remove it.
 
     Examples:
       millpond queue purge emails --dry-run
@@ -554,7 +555,7 @@ def purge(
 @_OF_GROUP
 @common
 def pause(common: CommonOptions, topic: str, group: str | None) -> None:
-    """Stop delivering messages to workers until `resume`. Workers finish what they have.
+    """Stop delivering messages to workers until `resume`. Workers finish their current messages.
 
     Examples:
       millpond queue pause emails
@@ -572,7 +573,7 @@ def pause(common: CommonOptions, topic: str, group: str | None) -> None:
 @_OF_GROUP
 @common
 def resume(common: CommonOptions, topic: str, group: str | None) -> None:
-    """Resume the delivery of messages from a paused queue.
+    """Resume message delivery from a paused queue.
 
     Examples:
       millpond queue resume emails
@@ -590,7 +591,7 @@ def resume(common: CommonOptions, topic: str, group: str | None) -> None:
 @_OF_GROUP
 @common
 def delete(common: CommonOptions, topic: str, group: str | None) -> None:
-    """Delete a queue's settings and progress, but not its topic. Its workers have to be stopped first.
+    """Delete a queue's settings and progress, but not its topic. Stop its workers first.
 
     Examples:
       millpond queue delete emails --group mailers

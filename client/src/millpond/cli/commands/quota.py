@@ -22,15 +22,15 @@ _NUMBER = re.compile(r"([0-9]{1,18})(|[kKMGT]B)", re.ASCII)
 
 @click.group("quota", cls=CommandGroup)
 def command() -> None:
-    """Limit what principals and tenants use, in a cluster that requires security.
+    """Limit resource usage by principals and tenants in a cluster that requires security.
 
     Limits:
-      write_rate, read_rate  bytes a second; faster clients are throttled
+      write_rate, read_rate  bytes per second; faster clients are throttled
       connections            clients
       stored_bytes, topics, partitions, groups
-                             of a tenant; what would exceed them is refused
+                             per tenant; requests over the limit are rejected
 
-    Rates, connections and groups are limited on each broker separately.
+    Rate, connection and group limits apply per broker.
 
     Examples:
       millpond quota set alice write_rate=10MB
@@ -63,7 +63,7 @@ def _parse_quantity(text: str) -> int:
 @click.argument("limits", nargs=-1, required=True, callback=_parse_limits, metavar="LIMIT=VALUE...")
 @common
 def set_quota(common: CommonOptions, subject: str, limits: dict[str, Any]) -> None:
-    """Change limits of SUBJECT: a principal, or tenant:NAME. The value `none` removes a limit.
+    """Set limits for SUBJECT (a principal or tenant:NAME). The value `none` removes a limit.
 
     Examples:
       millpond quota set alice write_rate=10MB read_rate=none
@@ -84,9 +84,9 @@ def set_quota(common: CommonOptions, subject: str, limits: dict[str, Any]) -> No
 @click.argument("subject", required=False)
 @common
 def describe(common: CommonOptions, subject: str | None) -> None:
-    """Show all quotas and their usage, or only those of SUBJECT.
+    """Show quotas and usage, optionally only for SUBJECT.
 
-    THROTTLED is for how many seconds answers were held back, because a rate was exceeded.
+    THROTTLED is the number of seconds that responses were delayed by rate limits.
 
     Examples:
       millpond quota describe

@@ -27,21 +27,22 @@ if TYPE_CHECKING:
     "--topic",
     metavar="NAME",
     multiple=True,
-    help="Only this topic, with its priority and dead-letter topics. Can be repeated.",
+    help="Restore only this topic and its priority and dead-letter topics. Can be repeated.",
 )
 @click.option(
-    "--snapshot", metavar="ID", help="The snapshot to restore.  [default: the last one with the topics]"
+    "--snapshot", metavar="ID", help="The snapshot to restore.  [default: the latest containing the topics]"
 )
 @click.option("--as", "as_name", metavar="NAME", help="Restore a single --topic under this name.")
 @click.option(
     "--overwrite",
     is_flag=True,
-    help="Also replace existing topics that have messages. Those messages are deleted.",
+    help="Also replace existing topics that contain messages. Those messages are deleted.",
 )
 @click.option(
     "--rights",
     is_flag=True,
-    help="Only restore users, tokens, issuers, rules and quotas, also those revoked or deleted since.",
+    help="Only restore users, tokens, issuers, rules and quotas, including any revoked or deleted since"
+    " the backup.",
 )
 @click.option("--list", "is_list", is_flag=True, help="Only list the snapshots. No cluster is needed.")
 @click.option(
@@ -60,16 +61,16 @@ def command(
     is_list: bool,
     dry_run: bool,
 ) -> int:
-    """Restore a snapshot that `millpond backup` has made.
+    """Restore a snapshot created by `millpond backup`.
 
-    Records get the offsets that they had, so that groups and queues go on where they were. A topic that
-    exists is replaced if it never had a message; otherwise the command names it and does nothing. Nobody else
-    can use the restored topics before everything is there. After an interruption, run the same command to
-    resume.
+    Records keep their original offsets, so groups and queues resume where they left off. An existing topic is
+    replaced if it has never held a message; otherwise the command reports it and changes nothing. Restored
+    topics are unavailable to other clients until the restore completes. If the command is interrupted, rerun
+    it to resume.
 
-    Scheduled messages whose time has passed are sent at once. Users, tokens and rules are restored
-    automatically only into a new cluster; see --rights. The exit status is 3 if the snapshot is incomplete,
-    or a part of it was refused.
+    Overdue scheduled messages are sent immediately. Users, tokens and rules are restored automatically only
+    into a new cluster; see --rights. The exit status is 3 if the snapshot is incomplete or was partly
+    rejected.
 
     Examples:
       millpond restore /mnt/backups --list

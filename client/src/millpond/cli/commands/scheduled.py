@@ -30,7 +30,7 @@ class ScheduledGroup(CommandGroup):
 def command() -> None:
     """List and cancel scheduled messages.
 
-    `millpond produce --delay`, `--at` and `--cron` schedule them.
+    To schedule messages, use `millpond produce --delay`, `--at` or `--cron`.
 
     Examples:
       millpond scheduled list emails
@@ -40,12 +40,18 @@ def command() -> None:
 
 @command.command("list")
 @click.argument("topic")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of results.",
+)
 @common
 def list_scheduled(common: CommonOptions, topic: str, *, limit: int) -> None:
-    """List the scheduled messages of TOPIC, the earliest first. `ls` is short for it.
+    """List scheduled messages for TOPIC, earliest first. Alias: `ls`.
 
-    REASON says why a message has not been sent although it is due.
+    REASON explains why an overdue message has not been sent.
 
     Examples:
       millpond scheduled list emails
@@ -79,7 +85,10 @@ def list_scheduled(common: CommonOptions, topic: str, *, limit: int) -> None:
 @click.argument("topic")
 @click.argument("id", required=False)
 @click.option(
-    "--all", "everything", is_flag=True, help="Cancel all of the topic's, including recurring ones."
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Cancel all scheduled messages for the topic, including recurring ones.",
 )
 @common
 def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: bool) -> None:  # noqa: A002 - the argument's name

@@ -34,10 +34,10 @@ class SchemaGroup(CommandGroup):
 
 @click.group("schema", cls=SchemaGroup)
 def command() -> None:
-    """Register the schemas of messages, and check their compatibility.
+    """Register message schemas and check their compatibility.
 
-    A SUBJECT is a name with versions of a schema: `orders-value` for the values of the topic `orders`, and
-    `orders-key` for their keys.
+    A SUBJECT holds the versions of a schema. For the topic `orders`, the subjects are `orders-value` for
+    values and `orders-key` for keys.
 
     Examples:
       millpond schema register orders-value order.avsc
@@ -58,7 +58,7 @@ def _schema_arguments(file: Callable[..., None]) -> Callable[..., None]:
         click.option(
             "--kind",
             type=click.Choice([kind.lower() for kind in KINDS], case_sensitive=False),
-            help="By default avro for .avsc files, protobuf for .proto files, and json for others.",
+            help="Defaults to avro for .avsc files, protobuf for .proto files, and json otherwise.",
         ),
         click.argument("file", type=click.File("rb")),
         click.argument("subject"),
@@ -102,7 +102,7 @@ def register(
 ) -> None:
     """Add the schema in FILE, or `-` for standard input, as the next version of SUBJECT.
 
-    If the subject has it already, nothing changes.
+    If the subject already contains the schema, nothing changes.
 
     Examples:
       millpond schema register orders-value order.avsc
@@ -126,7 +126,7 @@ def register(
 def check(
     common: CommonOptions, subject: str, file: BinaryIO, *, kind: str | None, references: tuple[str, ...]
 ) -> None:
-    """Check whether the schema in FILE could be the next version of SUBJECT. If not, the status is 1.
+    """Check whether the schema in FILE is valid as the next version of SUBJECT. Exits with 1 if not.
 
     Examples:
       millpond schema check orders-value order.avsc
@@ -152,10 +152,10 @@ def check(
 
 @command.command("list")
 @click.argument("subject", required=False)
-@click.option("--deleted", is_flag=True, help="Also versions that were deleted.")
+@click.option("--deleted", is_flag=True, help="Include deleted versions.")
 @common
 def list_schemas(common: CommonOptions, subject: str | None, *, deleted: bool) -> None:
-    """List the versions of SUBJECT, or of all. `ls` is short for it.
+    """List schema versions for SUBJECT or all subjects. Alias: `ls`.
 
     Examples:
       millpond schema list
@@ -179,7 +179,7 @@ def list_schemas(common: CommonOptions, subject: str | None, *, deleted: bool) -
 @click.argument("version", type=click.IntRange(min=1), required=False)
 @common
 def show(common: CommonOptions, subject: str, version: int | None) -> None:
-    """Print the schema of a VERSION of SUBJECT, by default the latest.
+    """Print a schema VERSION of SUBJECT (the latest by default).
 
     Examples:
       millpond schema show orders-value
@@ -202,14 +202,13 @@ def show(common: CommonOptions, subject: str, version: int | None) -> None:
 
 @command.command("delete")
 @click.argument("subject")
-@click.option("--version", type=click.IntRange(min=1), help="Only this one.")
-@click.option("--permanent", is_flag=True, help="Permanently remove versions that were deleted before.")
+@click.option("--version", type=click.IntRange(min=1), help="Delete only this version.")
+@click.option("--permanent", is_flag=True, help="Permanently remove previously deleted versions.")
 @common
 def delete(common: CommonOptions, subject: str, *, version: int | None, permanent: bool) -> None:
     """Delete the versions of SUBJECT.
 
-    Messages that were written with them stay readable, until you delete the versions a second time, with
-    --permanent.
+    Messages written with these versions remain readable until you delete the versions again with --permanent.
 
     Examples:
       millpond schema delete orders-value --version 2
@@ -231,22 +230,22 @@ def delete(common: CommonOptions, subject: str, *, version: int | None, permanen
 @click.option(
     "--compatibility",
     type=click.Choice(LEVELS, case_sensitive=False),
-    help="How compatible new versions have to be.",
+    help="Compatibility level required of new versions.",
 )
 @click.option(
     "--mode",
     type=click.Choice(MODES, case_sensitive=False),
     help="Whether schemas can be registered or imported, or are read-only.",
 )
-@click.option("--unset", is_flag=True, help="Remove the settings of SUBJECT, so that the global ones apply.")
+@click.option("--unset", is_flag=True, help="Reset SUBJECT to the global settings.")
 @common
 def config(
     common: CommonOptions, subject: str | None, *, compatibility: str | None, mode: str | None, unset: bool
 ) -> None:
     """Show or change the settings of SUBJECT, or the defaults for all subjects.
 
-    With BACKWARD, readers with a new version understand what was written with the one before; with FORWARD,
-    readers with the old version understand the new one. FULL is both. _TRANSITIVE adds all versions before.
+    With BACKWARD, consumers using a new version can read data written with the previous one. FORWARD is the
+    reverse, and FULL requires both. The _TRANSITIVE variants check against all earlier versions.
 
     Examples:
       millpond schema config orders-value --compatibility full

@@ -59,10 +59,10 @@ class TasksGroup(CommandGroup):
 
 @click.group("tasks", cls=TasksGroup)
 def command() -> None:
-    """Run the tasks of an app, and look at its jobs.
+    """Run an app's tasks and inspect its jobs.
 
-    Only `run` needs the app's code. The others take its name as APP, which you can leave out if the cluster
-    has only one app, or if you give a job's id. For an app that keeps its jobs in a local directory, pass
+    Only `run` needs the app's code. Other commands accept the app name as APP, which you can omit if the
+    cluster has only one app or you pass a job ID. For an app that stores its jobs in a local directory, pass
     MODULE:APP.
 
     Examples:
@@ -86,10 +86,10 @@ def run(
     http: tuple[str, int] | None,
     **options: Any,
 ) -> None:
-    """Start a worker, which runs an app's jobs and periodic tasks.
+    """Start a worker that runs an app's jobs and periodic tasks.
 
-    The module is also looked for in the current directory. After Ctrl-C or SIGTERM, the worker finishes its
-    running jobs and exits. If a job is stuck after its time limit, the worker restarts itself.
+    The module search path includes the current directory. On Ctrl-C or SIGTERM, the worker finishes its
+    running jobs and exits. If a job is stuck past its time limit, the worker restarts itself.
 
     Examples:
       millpond tasks run shop:app --reload
@@ -176,7 +176,7 @@ _job: Final = click.argument("job", nargs=-1, required=True, metavar="[APP] ID",
 _waiting: Final = click.option(
     "--waiting/--no-waiting",
     default=None,
-    help="Only the jobs that wait in a step or for their batch, or only the others.",
+    help="Show only jobs waiting in a step or for their batch, or exclude them.",
 )
 
 
@@ -184,12 +184,12 @@ _waiting: Final = click.option(
 @click.argument("app", required=False)
 @common
 def status(common: CommonOptions, app: str | None) -> None:
-    """Count the jobs of APP or of all apps, and list their workers and periodic tasks.
+    """Show job counts, workers and periodic tasks for APP or all apps.
 
-    For a periodic task, it shows the newest job that has ended, or that has failed an attempt.
+    Each periodic task shows its latest job that finished or had a failed attempt.
 
-    For a queue with over 10,000 jobs in one state, the counts are estimates, and a periodic task shows only
-    jobs that have ended.
+    For a queue with over 10,000 jobs in one state, the counts are estimates, and periodic tasks show only
+    finished jobs.
 
     Examples:
       millpond tasks status
@@ -222,16 +222,22 @@ def status(common: CommonOptions, app: str | None) -> None:
 @command.command("list")
 @click.argument("app", required=False)
 @click.option("--state", type=click.Choice(STATES), help="Only jobs in this state.")
-@click.option("--task", metavar="NAME", help="Only jobs of this task: its full name, or the last part.")
-@click.option("--queue", metavar="QUEUE", help="Only jobs of this queue.")
+@click.option("--task", metavar="NAME", help="Filter by task name (full name or last component).")
+@click.option("--queue", metavar="QUEUE", help="Only jobs in this queue.")
 @_waiting
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many.")
-@click.option("--before", metavar="ID", help="Only jobs that are older than this one: the next page.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of results.",
+)
+@click.option("--before", metavar="ID", help="Only jobs older than this one, for pagination.")
 @common
 def list_jobs(common: CommonOptions, app: str | None, **wanted: Any) -> None:
-    """List the jobs of APP, the newest first. `ls` is short for it.
+    """List jobs for APP, newest first. Alias: `ls`.
 
-    A scheduled job either waits for something, which the column WAITING names, or is only delayed.
+    A scheduled job is either simply delayed or waiting for the event shown in the WAITING column.
 
     Examples:
       millpond tasks list shop --state failed --task thumbnail
@@ -249,22 +255,22 @@ def list_jobs(common: CommonOptions, app: str | None, **wanted: Any) -> None:
 @command.command("show")
 @_job
 @click.option(
-    "--wait", callback=_seconds, metavar="SECONDS", help="First wait up to this long for the job to end."
+    "--wait", callback=_seconds, metavar="SECONDS", help="First wait up to this long for the job to finish."
 )
-@click.option("--follow", is_flag=True, help="First print what the job emits, until it has ended.")
+@click.option("--follow", is_flag=True, help="First stream the job's output until it finishes.")
 @click.option(
     "--all-results",
     is_flag=True,
-    help="Print step results over 1 kB even if all steps together have stored over 1 MiB.",
+    help="Print step results over 1 kB even if stored results total more than 1 MiB.",
 )
 @common
 def show(
     common: CommonOptions, job: tuple[str | None, str], *, wait: float | None, follow: bool, all_results: bool
 ) -> None:
-    """Show a job: its state, why it waits, its arguments, result, timeline and steps, and its errors.
+    """Show a job's state, reason for waiting, arguments, result, timeline, steps and errors.
 
-    --follow prints emitted strings without separators, and each other value as a line of JSON. With -o json,
-    each item is an object, and the job comes last. The exit status is 0 even if the job has failed.
+    --follow prints emitted strings without separators, and other values as JSON lines. With -o json, each
+    item is an object, and the job comes last. The exit status is 0 even if the job has failed.
 
     Examples:
       millpond tasks show shop 18c5e0a3f2b7d4109a4c1e7f03b2d865
@@ -293,15 +299,15 @@ def show(
 @command.command("enqueue")
 @click.argument("words", nargs=-1, required=True, metavar="[APP] TASK", callback=_app_and_id)
 @click.option("--args", "text", default="{}", metavar="JSON", help="The keyword arguments, as a JSON object.")
-@click.option("--delay", callback=_seconds, metavar="SECONDS", help="Run it only after this time.")
-@click.option("--id", metavar="ID", help="The job's id. If a job has it already, no other is made.")
-@click.option("--queue", metavar="QUEUE", help="Use this queue instead of the task's.")
+@click.option("--delay", callback=_seconds, metavar="SECONDS", help="Delay before the job runs.")
+@click.option("--id", metavar="ID", help="Job ID. If it already exists, no new job is created.")
+@click.option("--queue", metavar="QUEUE", help="Override the task's queue.")
 @common
 def enqueue(common: CommonOptions, words: tuple[str | None, str], text: str, **options: Any) -> None:
-    """Enqueue a job, or run a periodic task now, and print the job's id.
+    """Enqueue a job, or run a periodic task now, and print the job ID.
 
-    TASK is a full name, or the last part. A worker that has this task must have been started before. A
-    periodic task keeps its schedule, and this job may run beside a scheduled one.
+    TASK is the full task name or its last component. A worker that defines the task must have started at
+    least once. A periodic task keeps its schedule, so this job may overlap with a scheduled run.
 
     Examples:
       millpond tasks enqueue shop add --args '{"a": 1, "b": 2}'
@@ -360,12 +366,12 @@ def _unknown_task(task: str, names: list[str]) -> click.ClickException:
 
 def _job_or_filters(function: Callable[..., None]) -> Callable[..., None]:
     for option in (
-        click.option("--dry-run", is_flag=True, help="Count the jobs that match, and change nothing."),
-        click.option("--failure", metavar="ID", help="Jobs with this kind of failure; `show` prints its id."),
+        click.option("--dry-run", is_flag=True, help="Count matching jobs without changing anything."),
+        click.option("--failure", metavar="ID", help="Jobs with this kind of failure; `show` prints its ID."),
         click.option("--field", metavar="NAME=VALUE", help="Jobs with this argument, such as order.id=17."),
-        click.option("--text", metavar="TEXT", help="Jobs with this in their id, task, arguments or errors."),
-        click.option("--queue", metavar="QUEUE", help="Jobs of this queue."),
-        click.option("--task", metavar="NAME", help="Jobs of this task: its full name, or the last part."),
+        click.option("--text", metavar="TEXT", help="Jobs whose ID, task, arguments or errors contain TEXT."),
+        click.option("--queue", metavar="QUEUE", help="Jobs in this queue."),
+        click.option("--task", metavar="NAME", help="Jobs for this task (full name or last component)."),
         click.option("--state", type=click.Choice(STATES), help="Jobs in this state."),
         click.argument("words", nargs=-1, metavar="[APP] [ID]"),
     ):
@@ -420,18 +426,17 @@ def _change(
 
 
 @command.command("cancel")
-@click.option("--force", is_flag=True, help="End a job with graceful_cancel without undoing its steps.")
+@click.option("--force", is_flag=True, help="Stop a graceful_cancel job without undoing its steps.")
 @_waiting
 @_job_or_filters
 @common
 def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
-    """Cancel a job, or all that match the filters. The exit status is 1 if it is too late for the job.
+    """Cancel a job, or all jobs matching the filters. The exit status is 1 if it is too late to cancel.
 
-    A job that has not started will not run. A running one is told to stop, and a thread may take a while. A
-    job with graceful_cancel first undoes its steps; wait for that with `show --wait`. Filters take the jobs
-    that are scheduled, queued or retrying, unless --state says otherwise. That includes jobs that a worker
-    has prefetched, or has started within about a second. You are not asked to confirm, so try --dry-run
-    first.
+    A job that has not started will not run. A running job is asked to stop, which may take a while in a
+    thread. A job with graceful_cancel first undoes its steps; use `show --wait` to wait for it. Unless you
+    pass --state, filters match scheduled, queued and retrying jobs, including any that a worker has
+    prefetched or started in the last second or so. There is no confirmation prompt, so try --dry-run first.
 
     Examples:
       millpond tasks cancel shop order-17
@@ -452,13 +457,13 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
 
 
 @command.command("retry")
-@click.option("--from-step", metavar="NAME", help="Run this step and all later ones again.")
+@click.option("--from-step", metavar="NAME", help="Rerun this step and all later steps.")
 @_job_or_filters
 @common
 def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
     """Retry a failed, cancelled or expired job, or all jobs that match the filters.
 
-    Jobs keep their ids. Filters take the failed jobs, unless --state says otherwise.
+    Jobs keep their IDs. Filters match failed jobs unless you pass --state.
 
     Examples:
       millpond tasks retry shop order-17
@@ -476,7 +481,7 @@ def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None
 def send_signal(common: CommonOptions, job: tuple[str | None, str], name: str, value: str) -> None:
     """Send a signal to a job with steps.
 
-    The exit status is 1 if the job already has this signal with another value.
+    The exit status is 1 if the job already received this signal with a different value.
 
     Examples:
       millpond tasks signal shop order-17 --name approved --value '"sales"'
@@ -492,16 +497,16 @@ def send_signal(common: CommonOptions, job: tuple[str | None, str], name: str, v
 
 @command.command("message")
 @_job
-@click.option("--channel", required=True, help="The channel of the job's `receive_message`.")
+@click.option("--channel", required=True, help="The channel that the job passes to `receive_message`.")
 @click.option("--value", default="null", metavar="JSON", help="The value that the job receives.")
-@click.option("--idempotency-key", metavar="KEY", help="Ignore repeats of the message with this key.")
+@click.option("--idempotency-key", metavar="KEY", help="Ignore duplicate messages with this key.")
 @common
 def send_message(
     common: CommonOptions, job: tuple[str | None, str], channel: str, value: str, idempotency_key: str | None
 ) -> None:
-    """Send a message to a channel of a job with steps. The job receives each message once, in order.
+    """Send a message on a channel to a job with steps. The job receives each message once, in order.
 
-    With --idempotency-key, repeating the command adds nothing, and fails only if the value differs.
+    With --idempotency-key, repeating the command has no effect and fails only if the value differs.
 
     Examples:
       millpond tasks message shop order-17 --channel chat --value '"yes"' --idempotency-key click-17
@@ -530,10 +535,10 @@ def _parsed_value(text: str) -> Any:
 
 @command.command("purge-failed")
 @click.argument("app", required=False)
-@click.option("--queue", metavar="QUEUE", help="Only jobs of this queue.")
+@click.option("--queue", metavar="QUEUE", help="Only jobs in this queue.")
 @common
 def purge_failed(common: CommonOptions, app: str | None, queue: str | None) -> None:
-    """Discard all failed jobs of APP.
+    """Discard all failed jobs in APP.
 
     Examples:
       millpond tasks purge-failed shop --queue images
@@ -554,12 +559,18 @@ def _print_state(common: CommonOptions, name: str, state: str) -> None:
 
 @command.command("schedules")
 @click.argument("app", required=False)
-@click.option("--prefix", default="", metavar="TEXT", help="Only those whose id begins with this.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many.")
-@click.option("--after", metavar="ID", help="Only those after this one: the next page.")
+@click.option("--prefix", default="", metavar="TEXT", help="Only schedules whose ID starts with TEXT.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 10_000),
+    default=100,
+    show_default=True,
+    help="Maximum number of results.",
+)
+@click.option("--after", metavar="ID", help="Only schedules after this one, for pagination.")
 @common
 def list_schedules(common: CommonOptions, app: str | None, **wanted: Any) -> None:
-    """List the schedules that APP has made at run time.
+    """List the schedules that APP created at runtime.
 
     Examples:
       millpond tasks schedules shop --prefix report-
@@ -581,7 +592,7 @@ def list_schedules(common: CommonOptions, app: str | None, **wanted: Any) -> Non
 @_job
 @common
 def change_schedule(common: CommonOptions, action: str, job: tuple[str | None, str]) -> None:
-    """Pause, resume or remove a schedule that was made at run time.
+    """Pause, resume or remove a schedule created at runtime.
 
     Examples:
       millpond tasks schedule pause shop report-7

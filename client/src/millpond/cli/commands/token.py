@@ -25,7 +25,7 @@ class TokenGroup(CommandGroup):
 
 @click.group("token", cls=TokenGroup)
 def command() -> None:
-    """Create, list and revoke the tokens that programs authenticate with.
+    """Create, list and revoke authentication tokens for programs.
 
     Examples:
       millpond token create billing --expires-in 90d
@@ -36,13 +36,15 @@ def command() -> None:
 
 @command.command("create")
 @click.argument("name")
-@click.option("--expires-in", metavar="TIME", help="Such as 12h, 30d or 52w.  [default: never]")
+@click.option(
+    "--expires-in", metavar="TIME", help="Token lifetime, such as 12h, 30d or 52w.  [default: never]"
+)
 @common
 def create(common: CommonOptions, name: str, *, expires_in: str | None) -> None:
     """Create a token for the program or person NAME, and print it.
 
-    It is shown only now. Give it to the program as the environment variable MILLPOND_TOKEN. A name can have
-    several tokens: create a new one, hand it out, then revoke the old one.
+    The token is shown only once. Pass it to the program in the MILLPOND_TOKEN environment variable. A name
+    can have several tokens, so you can create and deploy a new one before revoking the old one.
 
     Examples:
       millpond token create billing --expires-in 90d
@@ -64,7 +66,7 @@ def create(common: CommonOptions, name: str, *, expires_in: str | None) -> None:
 @command.command("list")
 @common
 def list_tokens(common: CommonOptions) -> None:
-    """List the tokens by name. `ls` is short for it.
+    """List tokens by name. Alias: `ls`.
 
     Examples:
       millpond token list
@@ -96,9 +98,9 @@ def list_tokens(common: CommonOptions) -> None:
 @click.argument("ids", metavar="ID...", nargs=-1, required=True)
 @common
 def revoke(common: CommonOptions, ids: tuple[str, ...]) -> None:
-    """Revoke tokens by their IDs, which `millpond token list` shows.
+    """Revoke tokens by ID, as shown by `millpond token list`.
 
-    Within three seconds no broker accepts them, and connections that use them are closed.
+    Within three seconds, all brokers reject the tokens and close connections that use them.
 
     Examples:
       millpond token revoke 3f9a0c1b27de

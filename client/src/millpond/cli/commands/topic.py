@@ -47,12 +47,12 @@ _NUMBER = click.IntRange(min=1, max=_partitions_max)
 @click.argument("name")
 @click.option("--partitions", type=_NUMBER, default=3, show_default=True, help="Number of partitions.")
 @click.option(
-    "--replicas", type=_NUMBER, help="Copies of each partition.  [default: one on each broker, at most 3]"
+    "--replicas", type=_NUMBER, help="Replication factor.  [default: one replica per broker, at most 3]"
 )
 @click.option(
     "--min-insync",
     type=_NUMBER,
-    help="Replicas that must have a record before it is acknowledged.  [default: a majority]",
+    help="Number of replicas that must store a record before it is acknowledged.  [default: a majority]",
 )
 @click.option("--config", metavar="KEY=VALUE", multiple=True, help="A topic setting. Can be repeated.")
 @common
@@ -67,8 +67,8 @@ def create(
 ) -> None:
     """Create the topic NAME.
 
-    Prints the number of partitions and replicas that it got. Only this command creates topics: producing to
-    a topic that does not exist, or consuming from it, is an error.
+    Prints the partition and replica counts. Only this command creates topics: producing to or consuming from
+    a nonexistent topic is an error.
 
     Examples:
       millpond topic create orders
@@ -107,7 +107,7 @@ def _topic_summary(topic: TopicDescription) -> str:
 @click.option("--internal", is_flag=True, help="Include internal topics, whose names begin with __.")
 @common
 def list_topics(common: CommonOptions, internal: bool) -> None:
-    """List the topics by name. `ls` is short for it.
+    """List topics by name. Alias: `ls`.
 
     Examples:
       millpond topic list
@@ -133,9 +133,9 @@ def list_topics(common: CommonOptions, internal: bool) -> None:
 def describe(common: CommonOptions, name: str) -> None:
     """Show the settings, partitions and readers of the topic NAME.
 
-    For each partition: its leader, its replicas, and the offsets at which its log begins and ends. Consumers
-    can read up to the high watermark. An offset that no leader could report is -, or null with -o json.
-    The readers are its consumer groups and work queues. A group's lag covers all the topics that it reads.
+    Shows each partition's leader, replicas, and log start and end offsets. Consumers can read up to the high
+    watermark. Offsets that no leader could report appear as -, or null with -o json. Readers are the topic's
+    consumer groups and work queues. A group's lag covers all the topics it reads.
 
     Examples:
       millpond topic describe orders
@@ -177,7 +177,7 @@ def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
 @click.argument("name")
 @common
 def delete(common: CommonOptions, name: str) -> None:
-    """Delete the topic NAME and all of its records, permanently.
+    """Permanently delete the topic NAME and all its records.
 
     Its priority topics, dead letters and scheduled messages are deleted with it.
 
@@ -206,14 +206,18 @@ def delete(common: CommonOptions, name: str) -> None:
 @command.command("alter")
 @click.argument("name")
 @click.option(
-    "--partitions", type=_NUMBER, help="New number of partitions. It can only grow; new partitions are empty."
+    "--partitions",
+    type=_NUMBER,
+    help="New number of partitions. It can only increase; new partitions are empty.",
 )
 @click.option("--config", metavar="KEY=VALUE", multiple=True, help="A topic setting. Can be repeated.")
 @click.option(
     "--unset", metavar="KEY", multiple=True, help="A setting to reset to its default. Can be repeated."
 )
 @click.option(
-    "--min-insync", type=_NUMBER, help="Replicas that must have a record before it is acknowledged."
+    "--min-insync",
+    type=_NUMBER,
+    help="Number of replicas that must store a record before it is acknowledged.",
 )
 @common
 def alter(
@@ -225,10 +229,10 @@ def alter(
     unset: tuple[str, ...],
     min_insync: int | None,
 ) -> None:
-    """Change settings of the topic NAME, or add partitions.
+    """Change settings for the topic NAME, or add partitions.
 
-    Adding partitions changes which partition a key belongs to, so new records of a key may be read before
-    its older ones.
+    Adding partitions changes which partition a key maps to, so new records for a key may be read before older
+    ones.
 
     Examples:
       millpond topic alter orders --config retention_ms=3600000
@@ -272,7 +276,7 @@ def _parse_broker_ids(_context: click.Context, _parameter: click.Parameter, valu
     callback=_parse_broker_ids,
     metavar="ID[,ID…]",
     required=True,
-    help="Ids of the brokers that will hold it. The first one is its preferred leader.",
+    help="IDs of the target brokers. The first is the preferred leader.",
 )
 @click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until the move is complete.")
 @common
@@ -282,7 +286,7 @@ def reassign(
     """Move a partition of the topic NAME to other brokers.
 
     Producers and consumers are not interrupted. New replicas are added first, and the old ones are removed
-    once the new ones are in sync. To cancel a move, name the replicas that the partition had before.
+    once the new ones are in sync. To cancel a move, reassign the partition to its original replicas.
 
     Examples:
       millpond topic reassign orders --partition 0 --replicas 2,3,1
@@ -302,11 +306,11 @@ def reassign(
 @click.option("--partition", type=click.IntRange(min=0), help="Compact only this partition.  [default: all]")
 @common
 def compact(common: CommonOptions, name: str, *, dry_run: bool, partition: int | None) -> None:
-    """Compact the topic NAME now: keep only the latest record of each key.
+    """Compact the topic NAME now, keeping only the latest record for each key.
 
-    The topic needs the setting cleanup_policy=compact or both. It is compacted by itself once half of it is
-    new; this does it now, on every replica, and waits for it. Prints the size of each partition and what was
-    removed from it, and a warning for each replica that could not be compacted.
+    The topic's cleanup_policy must be `compact` or `both`. Compaction runs automatically once half the data
+    is new; this command starts it immediately on every replica and waits for completion. Prints each
+    partition's size, what was removed, and a warning for each replica that could not be compacted.
 
     Examples:
       millpond topic compact settings --dry-run
@@ -333,9 +337,9 @@ def compact(common: CommonOptions, name: str, *, dry_run: bool, partition: int |
 )
 @common
 def give_up(common: CommonOptions, name: str, partition: int) -> None:
-    """Discard records of the topic NAME that are corrupt on every replica.
+    """Discard records in the topic NAME that are corrupt on every replica.
 
-    The partition goes on with all other records. Prints the offsets that are lost.
+    The partition resumes with the remaining records. Prints the lost offsets.
 
     Examples:
       millpond topic give-up orders --partition 2
@@ -363,10 +367,10 @@ def give_up(common: CommonOptions, name: str, partition: int) -> None:
     callback=position("end"),
     metavar="OFFSET|TIME",
     required=True,
-    help="The first offset or time to keep; `end` removes everything that can be read now.",
+    help="The first offset or time to keep; `end` removes all currently readable records.",
 )
 @click.option("--partition", type=click.IntRange(min=0), help="Trim only this partition.  [default: all]")
-@click.option("--dry-run", is_flag=True, help="Print what would be deleted, and change nothing.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
 @common
 def trim(
     common: CommonOptions,
@@ -376,11 +380,11 @@ def trim(
     partition: int | None,
     dry_run: bool,
 ) -> None:
-    """Delete the oldest records of the topic NAME, permanently.
+    """Permanently delete the oldest records from the topic NAME.
 
-    Prints the offset at which each partition begins now, and how many offsets were deleted and remain.
-    Priority topics, dead letters and scheduled messages are not trimmed: the command names those that it
-    leaves. It also names the queues that lose unfinished messages.
+    Prints each partition's new start offset and the number of deleted and remaining offsets. Priority topics,
+    dead letters and scheduled messages are not trimmed. The output lists them, along with any queues that
+    lose unfinished messages.
 
     Examples:
       millpond topic trim orders --before 1000 --partition 0

@@ -21,16 +21,16 @@ if TYPE_CHECKING:
 @click.argument("topic", metavar="TOPIC")
 @click.argument("partition", required=False, metavar="[PARTITION")
 @click.argument("offset", required=False, type=click.IntRange(min=0), metavar="OFFSET | ID]")
-@click.option("--key", metavar="KEY", help="The newest message with this key.")
+@click.option("--key", metavar="KEY", help="Trace the latest message with this key.")
 @common_with_long_timeout
 def command(
     common: CommonOptions, topic: str, partition: str | None, offset: int | None, key: str | None
 ) -> None:
-    """Show where a message is: replicated, delivered, done or dead, and what it waits for.
+    """Show whether a message is replicated, delivered, done or dead, and what it is waiting for.
 
-    Name it by its partition and offset, by its key, by the id that workers see, or by the id of a scheduled
-    message. The answer has a line for each consumer group and each work queue of the topic. It needs no
-    tracing.
+    Identify the message by partition and offset, key, the ID that workers see, or scheduled message ID. The
+    output has one line for each consumer group and work queue on the topic. Tracing does not need to be
+    enabled.
 
     Examples:
       millpond trace emails 0 17

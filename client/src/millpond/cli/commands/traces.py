@@ -41,20 +41,22 @@ def _time_option(name: str, text: str) -> Callable[[Callable[..., Any]], Callabl
 
 @click.command("traces", cls=Command, epilog=TIMES)
 @click.argument("trace_id", required=False, metavar="[ID]")
-@click.option("--topic", metavar="TOPIC", help="Only traces of messages of this topic.")
-@click.option("--partition", type=click.IntRange(min=0), help="Only those of this partition.")
-@click.option("--group", metavar="GROUP", help="Only those that this group got.")
-@click.option("--status", type=click.Choice(("ok", "error")), help="Only those that succeeded, or failed.")
-@_time_option("--since", "Only those that began since then.  [default: -1h]")
-@_time_option("--until", "Only those that began before.")
-@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="How many.")
-@click.option("--count", is_flag=True, help="Count them, and show how long their steps took.")
+@click.option("--topic", metavar="TOPIC", help="Filter by topic.")
+@click.option("--partition", type=click.IntRange(min=0), help="Filter by partition.")
+@click.option("--group", metavar="GROUP", help="Filter by receiving group.")
+@click.option("--status", type=click.Choice(("ok", "error")), help="Filter by success or failure.")
+@_time_option("--since", "Only traces started since TIME.  [default: -1h]")
+@_time_option("--until", "Only traces started before TIME.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), default=50, show_default=True, help="Maximum number of results."
+)
+@click.option("--count", is_flag=True, help="Show the trace count and step durations.")
 @common
 def command(common: CommonOptions, trace_id: str | None, *, count: bool, limit: int, **only: Any) -> None:
-    """List recorded traces of messages, the newest first, or show the steps of one.
+    """List recorded message traces, newest first, or show the steps of one trace.
 
-    Clients record them if they connect with tracing=, or with the variable MILLPOND_TRACING: 1 for all
-    messages, 0.01 for one in a hundred. `millpond trace` says where a message is without any of this.
+    Clients record traces when they connect with tracing= or MILLPOND_TRACING is set: 1 traces every message,
+    and 0.01 samples 1%. To locate a message without tracing, use `millpond trace`.
 
     Examples:
       millpond traces --topic emails --status error --since -15m

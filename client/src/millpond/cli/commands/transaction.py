@@ -23,9 +23,10 @@ class TransactionGroup(CommandGroup):
 
 @click.group("transaction", cls=TransactionGroup)
 def command() -> None:
-    """Find and end transactions that hold up consumers.
+    """Find and abort transactions that block consumers.
 
-    Consumers wait at the first record of an open transaction. It is aborted by itself after its time-out.
+    Consumers wait at the first record of an open transaction. Transactions are aborted automatically when
+    they time out.
 
     Examples:
       millpond transaction list
@@ -34,11 +35,10 @@ def command() -> None:
 
 
 @command.command("list")
-@click.option("--all", "with_idle", is_flag=True, help="Also ids without an open transaction.")
+@click.option("--all", "with_idle", is_flag=True, help="Include IDs with no open transaction.")
 @common
 def list_transactions(common: CommonOptions, *, with_idle: bool) -> None:
-    """List open transactions, the oldest first: who holds them, and where consumers wait. `ls` is short for
-    it.
+    """List open transactions, oldest first, with their owners and where they block consumers. Alias: `ls`.
 
     Examples:
       millpond transaction list
@@ -72,9 +72,9 @@ def list_transactions(common: CommonOptions, *, with_idle: bool) -> None:
 @click.argument("id")
 @common
 def abort(common: CommonOptions, id: str) -> None:  # noqa: A002 - the argument's name
-    """Abort the open transaction of the transactional ID, so that consumers go on.
+    """Abort the open transaction for a transactional ID to unblock consumers.
 
-    Its producer is told when it commits, and can begin another transaction.
+    The producer is notified when it tries to commit, and can then begin another transaction.
 
     Examples:
       millpond transaction abort billing-7

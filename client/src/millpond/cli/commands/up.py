@@ -57,55 +57,53 @@ class _NonEmptyPath(click.Path):
     "--brokers",
     type=click.IntRange(1, BROKERS_MAX),
     metavar="N",
-    help="Number of brokers.  [default: as many as the directory has, or 3]",
+    help="Number of brokers.  [default: the existing cluster's size, or 3]",
 )
-@click.option("--grow", is_flag=True, help="Add brokers to the directory's cluster until it has --brokers.")
+@click.option("--grow", is_flag=True, help="Grow the existing cluster to the size given by --brokers.")
 @click.option(
     "--replace",
     "lost",
     type=click.IntRange(1, BROKERS_MAX),
     metavar="ID",
-    help="Rebuild this broker, whose data is lost, from the other brokers.",
+    help="Rebuild this broker's lost data from the other brokers.",
 )
 @click.option(
     "--data",
     metavar="DIR",
     type=_NonEmptyPath(path_type=Path, file_okay=False),
-    help=f"The directory that keeps the data between runs.  [default: {DIRECTORY}]",
+    help=f"Data directory, preserved between runs.  [default: {DIRECTORY}]",
 )
-@click.option("--ephemeral", is_flag=True, help="Use a temporary directory, and delete it at the end.")
+@click.option("--ephemeral", is_flag=True, help="Use a temporary directory and delete it on exit.")
 @click.option(
     "--port",
     type=click.IntRange(0, PORT_MAX),
     default=PORT,
     show_default=True,
-    help="The first broker's port for clients. Its ports for other brokers and for HTTP are the next two;"
-    " each further broker adds 10. The gateway has the first port + 5 for HTTP, + 6 for MQTT, and + 7 for"
-    " Kafka clients. 0 chooses free ports.",
+    help="The first broker's client port. The next two ports are for inter-broker traffic and HTTP."
+    " Ports increase by 10 for each additional broker. The gateway uses this port + 5 for HTTP, + 6 for"
+    " MQTT, and + 7 for Kafka. Use 0 to pick free ports.",
 )
 @click.option(
     "--gateway/--no-gateway",
     default=True,
-    help="Run a gateway for HTTP, MQTT and Kafka, too.  [default: yes]",
+    help="Also run an HTTP, MQTT and Kafka gateway.  [default: yes]",
 )
 @click.option(
     "--secure/--no-secure",
     default=None,
-    help="Encrypt connections to the brokers, and require a token.  [default: as last time, or off]",
+    help="Encrypt broker connections and require a token.  [default: the previous setting, or off]",
 )
 @click.option(
-    "--restart/--no-restart", default=True, help="Restart brokers that end unexpectedly.  [default: yes]"
+    "--restart/--no-restart", default=True, help="Restart brokers that exit unexpectedly.  [default: yes]"
 )
-@click.option(
-    "-v", "--verbose", is_flag=True, help="Show the brokers' whole logs, not only warnings and errors."
-)
+@click.option("-v", "--verbose", is_flag=True, help="Show full broker logs, not just warnings and errors.")
 @click.option(
     "-o",
     "--output",
     type=click.Choice(FORMATS),
     default="table",
     show_default=True,
-    help="Print text, or each event (such as ready, with addresses and pids) as JSON or YAML.",
+    help="Print text, or each event (such as ready, with addresses and PIDs) as JSON or YAML.",
 )
 def command(
     brokers: int | None,
@@ -123,17 +121,17 @@ def command(
 ) -> int:
     """Run a local cluster in the foreground.
 
-    Each broker is a process of its own, and can be reached from this machine only. Standard output says when
-    the cluster is ready; the brokers' warnings go to standard error, and their whole logs to the data
-    directory. Ctrl-C stops it cleanly, and a second Ctrl-C at once. Brokers that end unexpectedly are
-    restarted, after longer pauses each time. After --grow, run `cluster rebalance` to move partitions to the
-    new brokers, and `cluster add-voter` to let them vote.
+    Each broker runs in its own process and is reachable only from this machine. Cluster readiness is reported
+    on standard output. Broker warnings go to standard error, and full logs to the data directory. Press
+    Ctrl-C once for a clean shutdown, or twice to stop immediately. Brokers that exit unexpectedly are
+    restarted with increasing backoff. After --grow, run `cluster rebalance` to move partitions to the new
+    brokers, and `cluster add-voter` to make them voters.
 
-    If this command is killed, the brokers stop by themselves. The exit status is 0 after a clean stop, 1
-    after a failed start or stop, and 130 if it had to kill the brokers.
+    If this command is killed, the brokers stop automatically. The exit status is 0 after a clean shutdown, 1
+    if startup or shutdown fails, and 130 if the brokers had to be killed.
 
-    You can move or copy the directory of a stopped cluster. A copy can run beside its original only if it has
-    a single broker.
+    You can move or copy the directory of a stopped cluster. A copy can run alongside the original only if it
+    has a single broker.
 
     Examples:
       millpond up

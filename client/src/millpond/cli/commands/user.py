@@ -33,7 +33,7 @@ an error.
 def command() -> None:
     """Create, list and delete users who sign in with a password.
 
-    Programs are better off with a token: see `millpond token`.
+    For programs, prefer tokens; see `millpond token`.
 
     Examples:
       millpond user create anna
@@ -46,7 +46,7 @@ def command() -> None:
 @click.argument("name")
 @common
 def create(common: CommonOptions, name: str) -> None:
-    """Create the user NAME. The password is asked for, or read from standard input.
+    """Create the user NAME. Prompts for the password or reads it from standard input.
 
     Examples:
       millpond user create anna
@@ -65,7 +65,7 @@ def create(common: CommonOptions, name: str) -> None:
 @click.argument("name")
 @common
 def password(common: CommonOptions, name: str) -> None:
-    """Change the password of the user NAME. Connections that use the old one are closed.
+    """Change the password for the user NAME. Connections that use the old one are closed.
 
     Examples:
       millpond user password anna
@@ -82,7 +82,7 @@ def password(common: CommonOptions, name: str) -> None:
 @command.command("list")
 @common
 def list_users(common: CommonOptions) -> None:
-    """List the users by name. `ls` is short for it.
+    """List users by name. Alias: `ls`.
 
     Examples:
       millpond user list
@@ -101,12 +101,12 @@ def list_users(common: CommonOptions) -> None:
 
 @command.command("delete")
 @click.argument("name")
-@click.option("--with-tokens", is_flag=True, help="Revoke the tokens of that name, too.")
+@click.option("--with-tokens", is_flag=True, help="Also revoke tokens issued for NAME.")
 @common
 def delete(common: CommonOptions, name: str, *, with_tokens: bool) -> None:
     """Delete the user NAME. Connections that use the password are closed.
 
-    Tokens and rules of the same name stay, and the command says which there are.
+    Tokens and rules for NAME are kept and listed in the output.
 
     Examples:
       millpond user delete anna

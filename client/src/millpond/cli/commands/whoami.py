@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def command(common: CommonOptions) -> None:
     """Show who you are signed in as, with your groups, roles and permissions.
 
-    If a JWT is rejected, this prints the claims that identify it.
+    If a JWT is rejected, its identifying claims are printed.
 
     Examples:
       millpond whoami

@@ -28,48 +28,49 @@ _BUILT_IN_TYPES: Final = {kind.__name__: kind for kind in (str, bytes, int, floa
 @click.argument("topics", nargs=-1, required=True)
 @click.argument("function", metavar="MODULE:FUNCTION")
 @click.option(
-    "--group", required=True, metavar="GROUP", help="Share messages with all workers of this group."
+    "--group", required=True, metavar="GROUP", help="Share messages with all workers in this group."
 )
 @worker_options(
     without=("queues", "burst", "reload", "log_format"),
-    log_level="debug, info, warning or error: for millpond's own lines, and those of a program that does not"
-    " set up logging.  [default: warning]",
-    concurrency="How many messages to work on at the same time.  [default: 1]",
-    processes="Run the function in this many processes, each with that concurrency. A time limit kills them,"
-    " and one that dies is replaced.  [default: in this process]",
+    log_level="Log level (debug, info, warning or error) for millpond, and for your program unless it"
+    " configures logging.  [default: warning]",
+    concurrency="Number of messages to process concurrently.  [default: 1]",
+    processes="Run the function in N processes, each with the given concurrency. Processes are killed at the"
+    " time limit and replaced if they die.  [default: in this process]",
 )
 @click.option(
     "--retries",
     callback=retries_of,
     metavar="SECONDS,…",
-    help="Delays between attempts, such as 5,1m,1h; 3x means three retries with the default delays,"
-    " and 0 none. Then a message is a dead letter.  [default: half a day in all]",
+    help="Delays between attempts, such as 5,1m,1h; 3x means three retries with the default delays, and"
+    " 0 disables retries. After the last attempt, the message is dead-lettered."
+    "  [default: half a day in total]",
 )
 @click.option(
-    "--on-start", metavar="MODULE:FUNCTION", help="Call this in each process, before its first message."
+    "--on-start", metavar="MODULE:FUNCTION", help="Function to call in each process before its first message."
 )
 @click.option(
     "--around",
     metavar="MODULE:FUNCTION",
-    help="Call this with each message. The function runs in the context manager that it returns.",
+    help="Function that receives each message and returns a context manager to wrap the handler.",
 )
 @click.option(
     "--fair",
     metavar="key|header:NAME",
-    help="Share the workers fairly among keys, or among the values of a header.",
+    help="Share workers fairly across keys or header values.",
 )
 @click.option(
     "--order",
     type=click.Choice(("none", "key", "strict")),
     default="none",
     show_default=True,
-    help="Handle messages in order: for each key (key), or for each partition (strict).",
+    help="Process messages in order per key (key) or per partition (strict).",
 )
 @click.option(
     "--priorities",
     callback=lambda _context, _parameter, text: None if text is None else text.split(","),
     metavar="PRIORITY,…",
-    help="Take only messages of these priorities, such as critical,high.  [default: all, by weight]",
+    help="Process only messages with these priorities, such as critical,high.  [default: all, by weight]",
 )
 @click.option(
     "--time-limit",
@@ -83,21 +84,21 @@ _BUILT_IN_TYPES: Final = {kind.__name__: kind for kind in (str, bytes, int, floa
     "--rate",
     type=click.FloatRange(min=0, min_open=True),
     metavar="N",
-    help="Messages a second for all workers of the group together.",
+    help="Group-wide rate limit, in messages per second.",
 )
 @click.option("--json", "is_json", is_flag=True, help="Decode values as JSON into message.value.")
 @click.option(
     "--type",
     "value_type",
     metavar="TYPE",
-    help="Decode values as this type: a built-in one such as str or dict, or MODULE:NAME for a class or an"
-    " alias such as `Event = Paid | Shipped`. A value that does not fit is a dead letter.",
+    help="Decode values as this type: a built-in such as str or dict, or MODULE:NAME for a class or an"
+    " alias such as `Event = Paid | Shipped`. Values that do not match are dead-lettered.",
 )
 @click.option("--key-type", metavar="TYPE", help="Decode keys as this type; see --type.")
 @click.option(
     "--follow/--no-follow",
     default=True,
-    help="With --no-follow, exit once all current messages are done or wait for a retry.",
+    help="With --no-follow, exit once all current messages are done or awaiting a retry.",
 )
 @common
 def command(
@@ -122,16 +123,17 @@ def command(
     follow: bool,
     **options: Any,
 ) -> int:
-    """Call a Python function with each message of TOPIC.
+    """Call a Python function for each message in TOPIC.
 
-    A message is done when the function returns, and is retried when it raises. The module is also looked for
-    in the current directory. The function may be `async`; otherwise it runs in a thread. It gets a message
-    with value, key, headers, topic and attempt. Its return value is used only as the reply to a request.
+    A message is done when the function returns, and is retried if it raises an exception. The module search
+    path includes the current directory. The function may be `async`; otherwise it runs in a thread. It
+    receives a message with value, key, headers, topic and attempt. Its return value is used only as the reply
+    to a request.
 
-    After Ctrl-C or SIGTERM, the worker finishes its current messages and exits.
+    On Ctrl-C or SIGTERM, the worker finishes its current messages and exits.
 
-    The command fails if the cluster is unreachable at the start, and waits through any later outage. For
-    worker options that have no flag, such as start, write a program.
+    The command fails if the cluster is unreachable at startup, but waits out later outages. For worker
+    options that have no flag, such as `start`, use the Python API.
 
     Examples:
       millpond work emails mailer:send --group mailer --concurrency 20

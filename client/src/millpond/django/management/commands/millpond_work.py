@@ -59,7 +59,7 @@ def _with_own_connections(hook: Callable[[FailedAttempt], Any]) -> Callable[[Fai
 class Command(BaseCommand):
     """Its options are those of `app.running`."""
 
-    help = "Run the jobs of all installed apps and relay the outbox, until SIGTERM or Ctrl-C."
+    help = "Run jobs for all installed apps and relay the outbox until SIGTERM or Ctrl-C."
     # `_run` runs the checks instead, where a mistake in the code does not end --reload.
     requires_system_checks = ()
 
