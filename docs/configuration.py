@@ -19,46 +19,46 @@ Written by `make docs` from the code; change it there.
 ## Broker settings
 
 A broker reads its settings from a TOML file, the environment, and flags. The environment overrides the file,
-and flags override both. For example, `batch_bytes_max` in the section `limits` is set in the file by
+and flags override both. For example, to set `batch_bytes_max` in the `limits` section of the file:
 
 ```toml
 [limits]
 batch_bytes_max = 1_000_000
 ```
 
-and in the environment by
+Or as an environment variable:
 
 ```
 MILLPOND_LIMITS__BATCH_BYTES_MAX=1000000
 ```
 
-`broker.id` and `broker.data_dir` are always required. In a cluster of several brokers, `cluster.voters` and
+`broker.id` and `broker.data_dir` are always required. In a multi-broker cluster, `cluster.voters` and
 `cluster.secret_file` are required as well. A broker refuses to start if a section or key is unknown, a value
-is out of range, or settings contradict each other; the error names the key. Times are in ms, sizes in bytes.
+is out of range, or settings conflict; the error names the key. Times are in ms, sizes in bytes.
 
-One setting exists only as a variable: `MILLPOND_HOLD_FEATURE_LEVEL`
+One setting is available only as an environment variable: `MILLPOND_HOLD_FEATURE_LEVEL`
 [keeps an upgrade reversible](../operate/upgrades.md#try-a-release-before-you-commit-to-it).
 """
 
 TOPIC_HEAD = """
 ## Topic settings
 
-Topic settings are given to `millpond topic create --config k=v`, to `admin.create_topic(config={…})`, and to
+Pass topic settings to `millpond topic create --config k=v`, to `admin.create_topic(config={…})`, or to
 the embedded queue, as in `embedded.open(path, config={"retention_bytes": 1 << 30})`. An invalid key or value
-is refused with an error that names it. Times are in ms, sizes in bytes; `-1` means no limit.
+is rejected with an error that names it. Times are in ms, sizes in bytes; `-1` means no limit.
 """
 
 TABLE_HEAD = """
-| key | default | allowed | what it does |
+| key | default | allowed | description |
 |---|---|---|---|
 """
 
 EMBEDDED = """
-A key that begins with `note.`, as in `note.owner=billing`, holds a text for people or tools. A topic may have
+Keys prefixed with `note.`, such as `note.owner=billing`, store free-form annotations. A topic can have
 64 notes of up to 256 characters.
 
-The embedded queue keeps records forever by default (`retention_ms=-1`), and takes `flush` as a parameter of
-`open`. It refuses notes, `catch_up_rate`, `compression`, `idempotency_keys_max`, `key_hash`, `restoring`,
+The embedded queue keeps records forever by default (`retention_ms=-1`) and accepts `flush` as an argument to
+`open`. It rejects notes, `catch_up_rate`, `compression`, `idempotency_keys_max`, `key_hash`, `restoring`,
 `schema`, `timestamp_type` and `unclean_election`.
 """
 

@@ -119,7 +119,7 @@ def test_a_compacted_log_refuses_records_without_a_key(make, form):
     with pytest.raises(InvalidRecord, match="needs a key"):
         queue.send(b"v")
     seen = outcome(queue.send_many, [(b"k", b"v"), (None, b"v")])
-    assert seen == expected("many records for a compacted log, of which one has no key", form)
+    assert seen == expected("a batch with one keyless record for a compacted log", form)
     assert [record.key for record in queue.records()] == ([b"k"] if seen == "PartialDelivery" else [])
     assert outcome(queue.send, b"v", b"k", priority="high") == expected("a priority in a compacted log", form)
 
@@ -151,7 +151,7 @@ def test_a_scheduled_message_is_replaced_cancelled_or_arrives_with_all_that_it_h
 
 
 def test_schedules_that_make_no_sense_are_refused(queue, form):
-    too_far = expected("a schedule with too long an id, or over ten years ahead", form)
+    too_far = expected("a schedule with an oversized ID, or over ten years ahead", form)
     cases = [
         ({}, "TypeError"),
         ({"delay": 1, "at": datetime.now(UTC)}, "TypeError"),

@@ -219,7 +219,7 @@ def test_the_intended_differences(queue):
         == f"{found.order}, {found.depth}, {found.ttl}"
     )
     assert expected("the lease, if queue defaults has none or 120", queue.interface) == f"{found.lease:g}"
-    assert expected("the waits of three retries", queue.interface) == ", ".join(
+    assert expected("delays for three retries", queue.interface) == ", ".join(
         f"{it:g}" for it in found.retries
     )
     assert expected("resetting the lease", queue.interface) == verdict(queue.change(lease=None))

@@ -77,27 +77,26 @@ def _integer_setting(minimum: int, maximum: int, **default: Any) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerConfig:
-    """The identity of this broker, its data directory, and its address for clients."""
+    """The broker's identity, data directory and client address."""
 
     id: int = _integer_setting(1, (1 << 31) - 1)
-    """The broker's number, unique in its cluster. It cannot be changed once the data directory exists."""
+    """The broker ID, unique within the cluster. It cannot be changed once the data directory exists."""
     data_dir: Path = _setting(FILE_PATH)  # noqa: RUF009 - returns a field, as dataclasses.field does
-    """The directory for all data, created at the first start. Each broker needs its own. A relative path is
-    resolved against the directory in which the broker is started."""
+    """The directory for all data, created on first startup. Each broker needs its own. Relative paths are
+    resolved against the broker's working directory."""
     rack: str = _setting(WORD, default="")
-    """The failure domain of this broker, such as a rack or an availability zone. The replicas of a partition
-    are spread over different racks where possible."""
+    """The broker's failure domain, such as a rack or availability zone. A partition's replicas are spread
+    across racks where possible."""
     listen: str = _setting(LISTEN, default="0.0.0.0:7070")
     """The address on which the broker serves clients."""
     advertise: str | None = _setting(ADVERTISE, default=None)
-    """The address that clients are told to connect to, if it differs from `listen`, for example behind NAT or
-    a published container port. By default, the host of `listen` (this machine's host name if `listen` is a
-    wildcard address) and the port that was bound."""
+    """The address advertised to clients if it differs from `listen`, for example behind NAT or a published
+    container port. Defaults to the `listen` host (this machine's hostname for a wildcard address) and the
+    bound port."""
     direct_port: int = _integer_setting(-1, 65535, default=0)
-    """The port, on the host of `listen`, for direct connections: busy client streams move there and bypass
-    gRPC, which makes small messages faster. 0 picks a free port, -1 opens none. Clients that cannot reach it
-    use `listen` alone.
-    """
+    """The port for direct connections on the `listen` host. Busy client streams switch to it to bypass gRPC,
+    which speeds up small messages. 0 picks a free port; -1 disables it. Clients that cannot reach it fall
+    back to `listen`."""
 
     @property
     def direct_listen(self) -> str | None:
@@ -127,37 +126,35 @@ class Voter:
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterConfig:
-    """How brokers connect to each other, and which of them are the metadata voters. A single broker needs
-    none of these settings. A cluster of several brokers is created at their first start, once all voters are
-    running; other brokers join it.
+    """Inter-broker connections and metadata voters. A single broker needs none of these settings. A
+    multi-broker cluster forms on first startup, once all voters are running; other brokers then join it.
     """
 
     peer_listen: str = _setting(LISTEN, default="0.0.0.0:7071")
-    """The address on which other brokers are served. It is opened only if `secret_file` is set. Clients do
-    not use it."""
+    """The listen address for inter-broker traffic. It is opened only if `secret_file` is set. Clients do not
+    use it."""
     peer_advertise: str | None = _setting(ADVERTISE, default=None)
-    """The address that other brokers are told to connect to. By default, this broker's address in `voters`;
-    else `discovery`; else it is derived from `peer_listen` as `broker.advertise` is from `listen`."""
+    """The address advertised to other brokers. Defaults to this broker's address in `voters`, then to
+    `discovery`. Otherwise it is derived from `peer_listen`, as `broker.advertise` is from `listen`."""
     voters: tuple[Voter, ...] = _setting(VOTERS, default=())
-    """The brokers that hold the cluster's metadata; the same list for every broker. Three voters tolerate the
-    loss of one, five the loss of two. The listed brokers create the cluster at their first start. Any other
-    broker uses the list to find the cluster, and can become a voter later (`millpond cluster add-voter`). An
-    empty list means a cluster that starts with this broker alone. With `discovery`, ids are enough."""
+    """The brokers that store cluster metadata. Use the same list on every broker. Three voters tolerate one
+    failure; five tolerate two. The listed brokers create the cluster on first startup. Other brokers use the
+    list to find the cluster and can become voters later (`millpond cluster add-voter`). If the list is empty,
+    the cluster starts with only this broker. With `discovery`, only IDs are required."""
     discovery: str | None = _setting(SHARED_NAME, default=None)
-    """One DNS name with the addresses of all brokers, or with SRV records for them. It stands for the address
-    of every broker that has none in `voters` or `peer_advertise`, and is looked up again whenever one is not
-    reached. It never changes who votes."""
+    """A DNS name with address or SRV records for all brokers. It is used for any broker without an address in
+    `voters` or `peer_advertise`, and is resolved again whenever one is unreachable. It never changes the set
+    of voters."""
     name_server: str | None = _setting(NAME_SERVER, default=None)
-    """The name server to ask for `discovery`, such as Consul's. By default, those of the machine."""
+    """The DNS server used for `discovery`, such as Consul. Defaults to the system's name servers."""
     secret_file: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
-    """A file with the secret by which brokers authenticate each other: the same 16 or more arbitrary bytes on
-    every broker of the cluster. Keep it private. Required in a cluster of several brokers; a single broker
-    needs it only for others to be able to join."""
+    """A file containing the shared secret that brokers use to authenticate each other: at least 16 arbitrary
+    bytes, identical on every broker. Keep it private. Required in a multi-broker cluster; a single broker
+    needs it only to let others join."""
 
     direct_port: int = _integer_setting(-1, 65535, default=0)
-    """The port, on the host of `peer_listen`, for direct connections of brokers. They bypass gRPC, which
-    saves CPU time. 0 picks a free port, -1 opens none. Brokers that cannot reach it use `peer_listen` alone.
-    """
+    """The port for direct inter-broker connections on the `peer_listen` host. These bypass gRPC to save CPU
+    time. 0 picks a free port; -1 disables it. Brokers that cannot reach it fall back to `peer_listen`."""
 
     def is_discovered(self, broker_id: int) -> bool:
         """Whether other brokers find this one through `discovery`."""
@@ -178,23 +175,23 @@ class ClusterConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class TlsConfig:
-    """Encryption. Without `certificate`, nothing is encrypted. The files are in PEM format; `millpond cert`
-    makes them. They are read again when they change, without a restart.
+    """Encryption is disabled unless `certificate` is set. The files are in PEM format and can be generated
+    with `millpond cert`. Changed files are reloaded without a restart.
     """
 
     certificate: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
-    """The broker's certificate, and those between it and its authority, if any. It needs the names and
-    addresses by which clients reach the broker."""
+    """The broker's certificate and any intermediate certificates. It must include the hostnames and addresses
+    that clients use to reach the broker."""
     key: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
-    """The private key of `certificate`, without a password. By default, it is in the same file."""
+    """The unencrypted private key for `certificate`. By default, it is read from the certificate file."""
     client_ca: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
-    """The certificate of an authority. Clients then need a certificate that it has signed."""
+    """A CA certificate. If set, clients must present a certificate signed by this CA."""
     peer_ca: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
-    """The certificate of the authority that has signed those of all brokers. Brokers then encrypt what they
-    send each other, and each needs a certificate with the host of its address for other brokers."""
+    """The CA certificate used to verify all brokers. If set, inter-broker traffic is encrypted, and each
+    broker's certificate must include the host in its peer address."""
     optional: bool = _setting(SWITCH, default=False)
-    """Whether clients and brokers may also connect without encryption. Set it only while a running cluster
-    changes over to encryption, because it takes CPU time."""
+    """Whether clients and brokers may also connect without encryption. This costs CPU time, so enable it only
+    while migrating a running cluster to TLS."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -202,89 +199,85 @@ class HttpConfig:
     """The port for metrics and health checks. It is neither encrypted nor authenticated."""
 
     listen: str = _setting(LISTEN, default="127.0.0.1:7072")
-    """The address on which /metrics, /healthz and /readyz are served; by default, to this host only."""
+    """The listen address for /metrics, /healthz and /readyz. The default allows only local connections."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecurityConfig:
-    """Authentication and authorization. Use the same settings for all brokers. Users, tokens and rights are
-    not settings: the cluster keeps them itself.
+    """Authentication and authorization. Use the same settings on all brokers. Users, tokens and permissions
+    are stored in the cluster rather than configured here.
     """
 
     required: bool = _setting(SWITCH, default=False)
-    """Whether callers must authenticate, with a token, a password or a certificate. Otherwise anybody who
-    reaches the port for clients may read, change and delete everything.
-    """
+    """Whether clients must authenticate with a token, password or certificate. If false, anyone who can reach
+    the client port can read, modify and delete everything."""
     administrators: tuple[str, ...] = _setting(NAMES, default=("admin",))
-    """The principals that always have all permissions: names of tokens and users, and common names of
-    certificates. With `required`, the broker writes a token for the first of them to the file `admin-token`
-    in its data directory.
-    """
+    """The principals that always have all permissions: token names, usernames or certificate common names. If
+    `required` is set, the broker writes a token for the first principal to `admin-token` in its data
+    directory."""
     first_token_file: Path | None = _setting(FILE_PATH, default=None)  # noqa: RUF009 - as above
-    """A file with a token that you have made beforehand: `mpt_first_` and 48 random hexadecimal digits. A
-    new cluster accepts it for the first administrator, so that none has to be fetched from a broker. A
-    cluster from which any token, user, rule or member was ever removed does not add it.
-    """
+    """A file containing a pre-generated token: `mpt_first_` followed by 48 random hexadecimal digits. A new
+    cluster accepts it for the first administrator, so you do not have to fetch a token from a broker. It is
+    not added if any token, user, rule or member has ever been removed from the cluster."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class QueuesConfig:
-    """Restrictions on the webhooks of work queues."""
+    """Restrictions on work queue webhooks."""
 
     webhook_networks: tuple[IPv4Network | IPv6Network, ...] = _setting(NETWORKS, default=())
-    """Networks that the webhooks of queues may be in, besides public addresses. Without any, nobody who may
-    change a queue can make a broker send requests to private addresses, or to this host."""
+    """Networks that queue webhooks may target in addition to public addresses. If empty, users who can modify
+    a queue cannot make a broker send requests to private addresses or its own host."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsConfig:
-    """Bounds on memory and waiting. Sizes are in bytes, times in ms."""
+    """Memory limits and timeouts. Sizes are in bytes, times in ms."""
 
     batch_bytes_max: int = _integer_setting(1 << 10, 16 << 20, default=4 << 20)
-    """The largest batch of records that a producer may send. Clients learn it from the broker and size their
-    batches accordingly."""
+    """The largest record batch that a producer may send. Clients fetch this limit from the broker and size
+    their batches accordingly."""
     produce_stream_bytes_max: int = _integer_setting(1 << 10, 1 << 30, default=16 << 20)
-    """The number of unacknowledged bytes at which the broker stops reading from a produce stream. It slows a
-    producer down to the speed of the disk, and keeps one producer from using up `produce_bytes_max`."""
+    """The number of unacknowledged bytes at which the broker stops reading from a produce stream. This
+    throttles producers to disk speed and prevents a single producer from exhausting `produce_bytes_max`."""
     produce_bytes_max: int = _integer_setting(1 << 10, 1 << 36, default=64 << 20)
-    """The limit of unacknowledged bytes for all produce streams together. It bounds the memory that a stalled
-    disk can take.
-    """
+    """The maximum number of unacknowledged bytes across all produce streams. This limits memory usage when a
+    disk stalls."""
     fetch_stream_bytes_max: int = _integer_setting(1 << 10, 1 << 30, default=16 << 20)
-    """The most bytes that the broker sends ahead on a fetch stream, even if the client grants more."""
+    """The maximum number of in-flight bytes per fetch stream, even if the client allows more."""
     fetch_bytes_max: int = _integer_setting(1 << 10, 1 << 36, default=256 << 20)
-    """The most bytes that all fetch streams together have read and not yet sent. At the limit they take
-    turns, and the streams of readers that take nothing are ended. Those reconnect and lose no records."""
+    """The maximum number of bytes read but not yet sent across all fetch streams. At the limit, streams take
+    turns and stalled consumers are disconnected. They reconnect without losing records."""
     fetch_chunk_bytes: int = _integer_setting(1 << 10, 16 << 20, default=1 << 20)
-    """The number of bytes that are read and sent from one partition before the next one has its turn; always
-    at least one batch. Smaller chunks share a stream more evenly, larger ones cost less overhead."""
+    """The number of bytes to read and send from one partition before moving to the next; always at least one
+    batch. Smaller chunks improve fairness within a stream, while larger ones reduce overhead."""
     streams_max: int = _integer_setting(1, 1_000_000, default=10_000)
-    """The maximum number of open streams. A client opens several, and each stream takes memory and tasks."""
+    """The maximum number of open streams. A client opens several, and each consumes memory and tasks."""
     partitions_max: int = _integer_setting(1, 100_000, default=4096)
-    """The maximum number of partitions of all topics. Each takes memory, some milliseconds at startup,
-    and an open file while it is written. A value above 50,000 counts as 50,000."""
+    """The maximum number of partitions across all topics. Each requires memory, a few milliseconds at
+    startup, and an open file while being written. Values are capped at 50,000."""
     idempotency_bytes_max: int = _integer_setting(1 << 20, 1 << 40, default=256 << 20)
-    """The memory for the idempotency keys of all replicas on this broker; by default seven million keys.
-    Beyond it, the partitions that have the most forget their oldest early, and the broker warns."""
+    """The memory limit for idempotency keys across all replicas on this broker; the default holds seven
+    million keys. When it is exceeded, the partitions with the most keys evict their oldest early and the
+    broker logs a warning."""
     timestamp_ahead_ms_max: int = _integer_setting(0, 2**62, default=3_600_000)
-    """How far a record's timestamp may be ahead of the broker's clock. A timestamp in the future delays
-    retention of its segment by as much."""
+    """How far a record's timestamp may be ahead of the broker's clock. A future timestamp delays deletion of
+    its segment by the same amount."""
     reserve_bytes: int = _integer_setting(0, 2**50, default=0)
-    """The free space that new work may not take, so that accepted work can finish. 0 means a tenth of the
-    disk, between 32 MiB and 1 GiB."""
+    """Disk space withheld from new work so that accepted work can finish. 0 reserves 10% of the disk, between
+    32 MiB and 1 GiB."""
     upkeep_ms: int = _integer_setting(100, 3_600_000, default=10_000)
     """How often the broker applies retention and retries failed partitions."""
     scrub_bytes_per_second: int = _integer_setting(0, 1 << 30, default=4 << 20)
-    """How fast the broker reads all its logs in the background, to find damage while other replicas are
-    intact; by default a terabyte in three days. 0 turns that off.
-    """
+    """The rate at which the broker scans its logs in the background to detect corruption while other replicas
+    are intact. The default covers a terabyte in three days. 0 disables scrubbing."""
     scrub_pause_ms: int = _integer_setting(100, 2**40, default=3_600_000)
     """How long the broker waits before each background scan of its logs, including the first."""
     group_retention_ms: int = _integer_setting(1000, 2**62, default=90 * 24 * 3_600_000)
-    """How long a consumer group without members is kept, with its offsets; by default, 90 days. The broker
-    that coordinates the group applies its own setting, so use the same one for all brokers."""
+    """How long an empty consumer group and its offsets are retained; 90 days by default. The group
+    coordinator's setting applies, so use the same value on all brokers."""
     stop_timeout_ms: int = _integer_setting(0, 3_600_000, default=30_000)
-    """How long a stopping broker waits for running requests before it aborts them."""
+    """How long the broker waits for in-flight requests during shutdown before aborting them."""
 
 
 @dataclass(frozen=True, kw_only=True)

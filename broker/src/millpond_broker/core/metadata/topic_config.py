@@ -58,28 +58,29 @@ class TopicConfig:
     """The settings of a topic. Times are in ms, sizes in bytes; None means no limit and is written as -1."""
 
     flush: Literal["commit", "interval"] = _choice_field("commit", "commit", "interval")
-    """When a record is acknowledged: with `commit`, after it was synced to disk; with `interval`, before
-    that, so a power loss may take the records since the last sync. It cannot be changed after the topic was
-    created."""
+    """When a record is acknowledged: `commit` waits until it is synced to disk; `interval` does not, so a
+    power failure may lose records written since the last sync. This setting cannot be changed after topic
+    creation."""
     flush_interval_ms: int = _integer_field(1000, 10, 3_600_000)
-    """How often records are synced with `flush=interval`. A longer interval costs less work, but a power loss
-    may take more records."""
+    """How often records are synced with `flush=interval`. A longer interval reduces overhead, but more
+    records may be lost in a power failure."""
     retention_ms: int | None = _integer_field(7 * _DAY_MS, 1, 2**62, unlimited=True)
-    """How long records are kept, counted from their timestamp or from when they were written, whichever is
-    later. Only whole segments are deleted."""
+    """How long records are kept, measured from their timestamp or write time, whichever is later. Only whole
+    segments are deleted."""
     retention_bytes: int | None = _integer_field(None, 0, 2**62, unlimited=True)
-    """The size of each partition up to which records are kept. The oldest segment is deleted if the others
+    """The amount of data to retain per partition. The oldest segment is deleted if the remaining segments
     still hold at least this much."""
     segment_bytes: int = _integer_field(64 << 20, 1 << 12, 1 << 30)
-    """The size at which a segment file is full and the next one begins. Retention deletes whole segments."""
+    """The size at which the log rolls over to a new segment file. Retention deletes whole segments."""
     segment_ms: int | None = _integer_field(7 * _DAY_MS, 1, 2**62, unlimited=True)
-    """The span of record timestamps at which the next segment begins, so that `retention_ms` can delete old
-    ones."""
+    """The span of record timestamps after which a new segment is rolled, so that `retention_ms` can delete
+    old ones."""
     record_bytes_max: int = _integer_field(1 << 20, 1, BODY_BYTES_MAX // 2)
-    """The largest size of a record's key, value and headers together. Every consumer needs memory for it."""
+    """The maximum combined size of a record's key, value and headers. Every consumer needs enough memory for
+    a record this large."""
     idempotency_keys_max: int = _integer_field(600_000, 1000, 10_000_000, level=IDEMPOTENCY_LEVEL)
-    """How many idempotency keys each partition remembers. Each takes about 40 bytes at every replica. If more
-    come within a day, the oldest are forgotten early, and brokers warn."""
+    """The number of idempotency keys retained per partition. Each uses about 40 bytes on every replica. If
+    more arrive within a day, the oldest are evicted early and brokers log a warning."""
     cleanup_policy: Literal["delete", "compact", "both"] = _choice_field(
         "delete",
         "delete",
@@ -88,67 +89,65 @@ class TopicConfig:
         level=TOPIC_SETTINGS_LEVEL,
         aliases={"compact,delete": "both", "delete,compact": "both"},
     )
-    """`delete` deletes old segments. `compact` keeps the latest record of each key, for ever; a record
-    without a value deletes its key, and records without a key are refused. `both` does both. A topic that was
-    compacted cannot go back to `delete`."""
+    """`delete` discards old segments. `compact` keeps the latest record for each key indefinitely; a record
+    without a value deletes its key, and records without a key are rejected. `both` applies both policies. A
+    compacted topic cannot be switched back to `delete`."""
     compaction_dirty_percent: int = _integer_field(50, 1, 99, level=TOPIC_SETTINGS_LEVEL)
-    """How much of a partition must have been written since it was last compacted for that to happen again.
-    With less, it takes less space and can be read sooner; with more, less is written."""
+    """The percentage of a partition that must be uncompacted before compaction runs again. Lower values save
+    space and speed up reads; higher values reduce disk writes."""
     compaction_lag_ms_min: int = _integer_field(0, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
-    """How long a record stays at least, even if there is a later one with its key."""
+    """The minimum time a record is retained, even if a newer record has the same key."""
     compaction_lag_ms_max: int | None = _integer_field(
         None, 1, 2**62, unlimited=True, level=COMPACTION_GUARDS_LEVEL
     )
-    """How long a value that was overwritten or deleted stays on the disk of any running replica. Half of the
-    time beyond `compaction_lag_ms_min` is left for the work, so allow some seconds at least. Only for topics
-    that are compacted and have not grown. Without it, topics with `key_index` and the gateways' own tables
-    have a day."""
+    """The maximum time an overwritten or deleted value remains on any running replica's disk. Half of the
+    time beyond `compaction_lag_ms_min` is reserved for compaction, so allow at least a few seconds. Applies
+    only to compacted topics without `has_grown`. If unset, topics with `key_index` and internal gateway
+    tables use one day."""
     delete_retention_ms: int = _integer_field(_DAY_MS, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
-    """How long a record that deletes its key stays after it was first compacted. Readers that are further
-    behind may miss it."""
+    """How long a tombstone is retained after it is first compacted. Consumers that lag further behind may
+    miss it."""
     has_grown: Literal["false", "true"] = _choice_field(
         "false", "false", "true", level=COMPACTION_GUARDS_LEVEL
     )
-    """Set by brokers when the topic gets more partitions or another `key_hash`: a key may then have records
-    in several. If it is compacted, records that delete their keys stay for ever, and tables compare
-    timestamps. Reset it once no record from before is left."""
+    """Set by brokers when partitions are added or `key_hash` changes, since a key may then have records in
+    several partitions. Compacted topics then keep tombstones indefinitely, and tables compare timestamps.
+    Reset it once no records from before the change remain."""
     key_hash: str = _choice_field("murmur3", *KEY_HASHES, level=KEY_HASH_LEVEL)
-    """The hash by which a key chooses its partition. `murmur2` is that of Kafka's Java client, and the
-    default for topics that Kafka's clients create; `crc32` is that of librdkafka and confluent-kafka."""
+    """The hash function that maps keys to partitions. `murmur2` matches the Kafka Java client and is the
+    default for topics created by Kafka clients; `crc32` matches librdkafka and confluent-kafka."""
     key_index: Literal["false", "true"] = _choice_field("false", "false", "true", level=KEYS_LEVEL)
-    """With `true`, leaders keep an index of the keys in memory, which lazy tables need, and delete keys
-    whose `ttl` has passed. Only for topics with `cleanup_policy=compact` that have not grown."""
+    """If `true`, leaders maintain the in-memory key index that lazy tables require, and delete keys whose
+    `ttl` has expired. Requires `cleanup_policy=compact` and `has_grown=false`."""
     keys_max: int = _integer_field(4_000_000, 1, 100_000_000, level=KEYS_LEVEL)
-    """With `key_index`, how many keys each partition may have. Each takes about 40 bytes at the leader.
-    Further keys are refused."""
+    """The maximum number of keys per partition when `key_index` is enabled. Each uses about 40 bytes on the
+    leader. Additional keys are rejected."""
     compression: Literal["producer", "none", "gzip", "lz4", "zstd"] = _choice_field(
         "producer", "producer", "none", "gzip", "lz4", "zstd", level=TOPIC_SETTINGS_LEVEL
     )
-    """How records are stored. `producer` leaves them as they were sent. For anything else, the leader
-    compresses those again that were sent differently, which takes its time."""
+    """The compression codec for stored records. `producer` keeps the producer's codec. With any other value,
+    the leader recompresses records sent with a different codec, which costs CPU time."""
     timestamp_type: Literal["create", "append"] = _choice_field(
         "create", "create", "append", level=TOPIC_SETTINGS_LEVEL
     )
-    """Which time a record has: with `create`, the one that its producer gave it; with `append`, that of the
-    leader when it was written."""
+    """The source of record timestamps: `create` uses the producer's timestamp, and `append` uses the leader's
+    clock at write time."""
     unclean_election: Literal["false", "true"] = _choice_field(
         "false", "false", "true", level=TOPIC_SETTINGS_LEVEL
     )
-    """`true` prefers availability: if no replica is left that has all acknowledged records, another one
-    leads, and what it lacks is lost."""
+    """`true` favors availability: if no remaining replica has all acknowledged records, another replica
+    becomes leader and any records it is missing are lost."""
     schema: Literal["none", "id", "required"] = _choice_field(
         "none", "none", "id", "required", level=SCHEMAS_LEVEL
     )
-    """Which values the topic takes. With `id`, they have to name a schema that is registered; with
-    `required`, one of the topic's own subject, and match it."""
+    """Which values the topic accepts. With `id`, values must reference a registered schema. With `required`,
+    they must reference and match a schema in the topic's own subject."""
     catch_up_rate: int | None = _integer_field(None, 1, 2**62, unlimited=True, level=REBALANCE_LEVEL)
-    """How many bytes a second are copied of each partition to a replica that is new or was away. Set by
-    `millpond cluster rebalance --throttle`. It does not hold while the partition refuses writes.
-    """
+    """The replication limit for new or returning replicas, in bytes per second per partition. Set by
+    `millpond cluster rebalance --throttle`. It does not apply while the partition is rejecting writes."""
     restoring: int = _integer_field(0, 0, 2**62, level=RESTORING_LEVEL)
-    """Set by `millpond restore` while it fills the topic: the number of the backup. Until it is 0 again,
-    nobody else can write to the topic or read it.
-    """
+    """Set to the backup number while `millpond restore` is restoring the topic. Other clients cannot read
+    from or write to the topic until it is reset to 0."""
 
     @classmethod
     def parse(
