@@ -38,6 +38,6 @@ def test_every_documented_setting_exists():
     topic, broker = TopicConfig.__annotations__, BrokerConfig.__annotations__
     for cell in SETTINGS:
         names = re.findall(r"`(?:broker\.)?([a-z_]+)(?:=[^`]*)?`", cell)
-        known = topic if "of the topic" in cell else broker if "`broker." in cell else options
+        known = topic if "topic setting" in cell else broker if "`broker." in cell else options
         assert set(names) <= set(known), cell
         assert names or "poll(" in cell or "--min-insync" in cell, cell
