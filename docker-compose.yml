@@ -1,5 +1,5 @@
 # Three brokers, and a gateway with the console, MQTT and Kafka: docker compose up -d --wait
-# The guide is docs/operate/docker.md. All ports are published on loopback only.
+# See docs/operate/docker.md. All ports are published on loopback only.
 #
 #   from the host                          127.0.0.1:7070,127.0.0.1:7080,127.0.0.1:7090
 #   from the network `millpond_clients`    broker-1:7070,broker-2:7080,broker-3:7090
@@ -55,8 +55,8 @@ x-environment: &environment
   MILLPOND_HOLD_FEATURE_LEVEL: "${MILLPOND_HOLD_FEATURE_LEVEL:-}"
 
 services:
-  # Generates the secret with which brokers authenticate each other, and exits.
-  # A file in MILLPOND_SECRET or deploy/docker/secrets/cluster is used instead, if there is one.
+  # Generates the shared secret for inter-broker authentication, then exits.
+  # Uses the file at MILLPOND_SECRET or deploy/docker/secrets/cluster instead, if present.
   setup:
     <<: *container
     build:
@@ -151,7 +151,7 @@ services:
       - 127.0.0.1:${MILLPOND_KAFKA_PORT:-7077}:${MILLPOND_KAFKA_PORT:-7077}
     networks: [clients]
 
-# Two networks, so that `make chaos` can cut a broker off from its peers or from its clients.
+# Separate networks let `make chaos` isolate a broker from either its peers or its clients.
 networks:
   clients: {}
   peers:

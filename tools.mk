@@ -1,17 +1,17 @@
-# Installs the foreign programs that checks and benchmarks need, each once. The Makefile includes this file.
+# Installs third-party tools for checks and benchmarks on first use. Included by the Makefile.
 
 .tools/uv/.installed:
 	'$(PYTHON)' -m venv --clear $(@D)
 	$(@D)/bin/python $(PIP_INSTALL) 'uv>=0.13,<1'
 	@touch $@
 
-# A Python that this machine lacks, from conda-forge: make .tools/python-3.15/.installed
+# Install a missing Python version from conda-forge: make .tools/python-3.15/.installed
 .tools/python-%/.installed:
 	micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge 'python=$*'
 	@touch $@
 
-# helm and promtool: this machine's own, or else those of conda-forge and Debian, which are only unpacked.
-# Some releases of Debian and Ubuntu have promtool in a package of its own.
+# Use the system helm and promtool, or unpack them from conda-forge and Debian.
+# Some Debian and Ubuntu releases package promtool separately.
 .tools/.installed:
 	@mkdir -p .tools/bin
 	@command -v helm >/dev/null || micromamba create --yes --quiet --prefix .tools/conda --channel conda-forge kubernetes-helm
@@ -21,7 +21,7 @@
 		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin && bin/promtool --version >/dev/null; }
 	@touch $@
 
-# Kubernetes' control plane, which needs no nodes: this machine's own, or else that of conda-forge.
+# Use the system's Kubernetes control plane binaries, or install them from conda-forge. No nodes are needed.
 CONTROL_PLANE := etcd kube-apiserver kube-controller-manager kubectl
 .tools/.kubernetes:
 	@mkdir -p .tools/bin
@@ -31,7 +31,7 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager kubectl
 		ln -sf ../kubernetes/bin/$$program .tools/bin/$$program; done
 	@touch $@
 
-# nginx and HAProxy: this machine's own, or else Debian's, which are only unpacked, so that no service starts.
+# Use the system nginx and HAProxy, or unpack the Debian packages so that no service starts.
 .tools/.proxies:
 	@mkdir -p .tools/bin .tools/proxies
 	@set -e; cd .tools/proxies; for program in nginx haproxy; do command -v $$program >/dev/null && continue; \
@@ -41,17 +41,17 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager kubectl
 		chmod +x $$program; ./$$program -v; mv $$program ../bin; done
 	@touch $@
 
-# Locust has an environment of its own, because it brings gevent and much else.
+# Locust gets a separate environment because it pulls in gevent and many other packages.
 .tools/locust/.installed: | .tools/uv/.installed
 	$(UV) venv --clear --python '$(PYTHON)' $(@D)
 	$(UV) pip install --python $(@D) 'locust>=2.32,<3'
 	@mkdir -p .tools/bin && ln -sf ../locust/bin/locust .tools/bin/locust
 	@touch $@
 
-# The files of a Debian machine for `make systemd-check`, and the wheels that it installs, since it has no network.
+# A Debian root filesystem for `make systemd-check`, plus wheels, since the container has no network.
 MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-server,openssh-client,sudo,procps
 .tools/machine/.system:
-	@[ "$$(id -u)" -eq 0 ] || { echo "containers with systemd need root" >&2; exit 1; }
+	@[ "$$(id -u)" -eq 0 ] || { echo "systemd containers require root" >&2; exit 1; }
 	@{ command -v systemd-nspawn && command -v debootstrap && command -v ip; } >/dev/null || { apt-get update -qq && \
 		DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends systemd-container debootstrap iproute2; }
 	rm -rf $(@D)/root && mkdir -p $(@D)
@@ -60,13 +60,13 @@ MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-serve
 	@touch $@
 
 .tools/machine/.installed: .tools/machine/.system pyproject.toml constraints.txt | $(VENV)/.created
-	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))' || { echo "the machine's wheels need Python 3.11" >&2; exit 1; }
+	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))' || { echo "the container's wheels require Python 3.11" >&2; exit 1; }
 	rm -rf $(@D)/wheels
 	$(BIN)/python -m pip wheel --quiet --disable-pip-version-check $(PINNED) --wheel-dir $(@D)/wheels '.[all]' hatchling
 	rm $(@D)/wheels/millpond-*.whl
 	@touch $@
 
-# PostgreSQL: this machine's own, which Debian keeps off the path, or else that of conda-forge.
+# Use the system PostgreSQL (not on PATH in Debian), or install it from conda-forge.
 .tools/postgresql/.installed:
 	@rm -rf $(@D); own=$$(command -v initdb || ls /usr/lib/postgresql/*/bin/initdb 2>/dev/null | tail -n 1); \
 	if [ -n "$$own" ]; then mkdir -p $(@D) && ln -s "$$(dirname "$$(realpath "$$own")")" $(@D)/bin; \
@@ -88,13 +88,13 @@ MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-serve
 	$(UV) pip install --python $(@D) --editable '.[all,celery,test]' gevent $(foreach each,$(CELERY_$*),'$(each)')
 	@touch $@
 
-# Redis: this machine's own, or else that of conda-forge.
+# Use the system Redis, or install it from conda-forge.
 .tools/redis/.installed:
 	@rm -rf $(@D); if own=$$(command -v redis-server); then mkdir -p $(@D)/bin && ln -s "$$own" $(@D)/bin; \
 	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
 	@touch $@
 
-# Compose v2. `docker` finds it if DOCKER_CONFIG names this directory.
+# Compose v2. Set DOCKER_CONFIG to this directory so `docker` finds it.
 .tools/compose/.installed:
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge 'docker-compose=2'
 	ln -s bin $(@D)/cli-plugins
@@ -130,7 +130,7 @@ MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-serve
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge temporalio-cli
 	@touch $@
 
-# Redis and RabbitMQ: this machine's own, or else those of conda-forge.
+# Use the system Redis and RabbitMQ, or install them from conda-forge.
 .peers/.servers:
 	@mkdir -p .peers
 	@missing=$$(for server in redis-server rabbitmq-server; do command -v $$server >/dev/null || echo $$server; done); \
@@ -154,14 +154,14 @@ MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-serve
 	rm -rf $(@D) && mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory='$(CURDIR)/$(@D)'
 	@touch $@
 
-# This machine's own, or else Debian's, which is only unpacked.
+# Use the system kcat, or unpack the Debian package.
 .kafka/kcat/.installed:
 	@mkdir -p .kafka/kcat/bin
 	@command -v kcat >/dev/null || { cd .kafka/kcat && apt-get download kcat librdkafka1 libyajl2 && \
 		for package in *.deb; do dpkg -x "$$package" debian; done && ln -sf ../debian/usr/bin/kcat bin; }
 	@touch $@
 
-# Programs on other clients of Kafka, which tests/integration/kafka/test_programs.py runs if they are there.
+# Programs that use other Kafka clients. tests/integration/kafka/test_programs.py runs them if installed.
 PROGRAMS := tests/integration/kafka/programs
 .kafka/go/.installed: $(wildcard $(PROGRAMS)/go/*/*)
 	for module in $(PROGRAMS)/go/*/; do GOBIN='$(CURDIR)/.kafka/go' go -C "$$module" install . || exit 1; done
@@ -176,13 +176,13 @@ PROGRAMS := tests/integration/kafka/programs
 	$(@D)/bin/python $(PIP_INSTALL) --requirement $<
 	@touch $@
 
-# PyPI has confluent-kafka 1 only for Pythons that have ended, or as source.
+# PyPI has confluent-kafka 1.x wheels only for end-of-life Python versions.
 .kafka/older/.installed: $(PROGRAMS)/older/requirements.txt
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge python=3.11 pip python-confluent-kafka=1.9.2
 	$(@D)/bin/python $(PIP_INSTALL) --requirement $<
 	@touch $@
 
-# The libraries for server-sent events, of Python and Node.js.
+# Server-sent event libraries for Python and Node.js.
 SSE_PEERS := tests/integration/gateway/sse_peers
 .tools/sse/.installed: $(SSE_PEERS)/requirements.txt $(SSE_PEERS)/package.json
 	'$(PYTHON)' -m venv --clear $(@D)
@@ -190,9 +190,9 @@ SSE_PEERS := tests/integration/gateway/sse_peers
 	cp $(SSE_PEERS)/package.json $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
 	@touch $@
 
-# Without these two libraries, Wine does not offer to download Mono and Gecko.
+# Disabling these two DLLs stops Wine from offering to download Mono and Gecko.
 WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' WINEDEBUG=-all
-# pip reads markers for this system, so colorama, which click needs only on Windows, is named here.
+# pip evaluates markers for the host, so list colorama (a Windows-only click dependency) explicitly.
 .wine/.installed: pyproject.toml | $(VENV)/.created
 	@command -v wine >/dev/null || { echo "wine was not found (Debian, Ubuntu: apt install wine wine64)" >&2; exit 1; }
 	rm -rf .wine
@@ -204,7 +204,7 @@ WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' W
 	$(WINE) wine winecfg -v win10
 	@touch $@
 
-# An identity provider, with which the console signs in.
+# An identity provider for testing console sign-in.
 .tools/oidc/.installed: tests/integration/console/provider/package.json
 	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
 	@touch $@
@@ -215,13 +215,13 @@ KEYCLOAK := 26.4.7
 	cd $(@D) && tar --strip-components 1 -xzf *.tar.gz && rm *.tar.gz
 	@touch $@
 
-# This machine's own, or else Debian's. That needs too many libraries to be only unpacked, so only root gets it.
+# Use the system Chromium, or install Debian's. This requires root: it has too many dependencies to just unpack.
 chromium:
 	@command -v chromium || command -v chromium-browser || command -v google-chrome || \
 		{ [ "$$(id -u)" -eq 0 ] && apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends chromium fonts-dejavu-core; } || \
 		{ echo "Chromium was not found (Debian: apt install chromium)" >&2; exit 1; }
 
-# Mosquitto with its clients: this machine's own, or else that of conda-forge.
+# Use the system Mosquitto and its clients, or install them from conda-forge.
 .mqtt/mosquitto/.installed:
 	@{ command -v mosquitto && command -v mosquitto_pub; } >/dev/null || \
 		micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge mosquitto
@@ -236,7 +236,7 @@ $(PROTO_VENV)/.installed: Makefile
 	$(PROTO_VENV)/bin/python $(PIP_INSTALL) '$(PROTO_TOOLS)'
 	@touch $@
 
-# Airflow has an environment of its own, because it pins many packages. Its provider 3.26 cannot import Celery 5.7.
+# Airflow gets a separate environment because it pins many packages. Its Celery provider 3.26 cannot import Celery 5.7.
 .venv-airflow/.ready: pyproject.toml | .tools/uv/.installed
 	$(UV) venv --clear --python '$(PYTHON)' $(@D)
 	$(UV) pip install --python $(@D) --editable '.[celery]' 'apache-airflow-providers-celery>=3.13,<4' 'apache-airflow>=3.1,<4' 'celery<5.7'

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# What each part of `.ci/run` does. That script calls this one with the name of a part, and with GATE=1 in the gate.
+# Defines the parts of `.ci/run`, which calls this script with a part name and sets GATE=1 for the gate.
 set -euo pipefail
 
-# The machine's Python may be built without optimizations. conda-forge's takes a quarter less time.
+# The system Python may be built without optimizations. The conda-forge build takes 25% less time.
 FASTER_PYTHON=$PWD/.tools/python-3.11/bin/python
 OLDEST_PYTHON=3.11
 BETWEEN_PYTHONS=(3.12 3.13 3.14)
 NEWEST_PYTHON=3.15
 CONTAINERS=(PROJECT=millpond-ci PORT=27070)
 
-# `.ci/run` repeats these lines at its end, like those of the Makefile.
+# `.ci/run` repeats these messages, and the Makefile's, in its summary.
 not_tested() { echo "NOT TESTED $*"; }
 
-# Install what the parts share, before any two of them run side by side.
+# Install shared dependencies before any parts run concurrently.
 part_prepare() {
     make .tools/python-3.11/.installed || true
     use_faster_python
@@ -23,8 +23,8 @@ use_faster_python() {
     [ ! -x "$FASTER_PYTHON" ] || export PYTHON=$FASTER_PYTHON
 }
 
-# Print the path of that version of Python, or nothing if it cannot be had.
-# A program on the path may be a launcher without an interpreter, so each candidate is started.
+# Print the path to the given Python version, or nothing if it is unavailable.
+# Run each candidate, because an executable on PATH may be a shim with no interpreter.
 find_python() {
     local candidate
     make ".tools/python-$1/.installed" >&2 || true
@@ -44,7 +44,7 @@ part_simulations() { nice -n 19 make simulations WORKERS=2; }
 
 part_integration() { make integration; }
 
-part_proofs() { make proofs WORKERS=3; } # three clusters keep two cores busy, and a fourth only starves them
+part_proofs() { make proofs WORKERS=3; } # three clusters saturate two cores; a fourth would starve them
 
 part_demo() { make demo; }
 
@@ -60,25 +60,25 @@ part_deploy() {
     if make .tools/.installed; then
         make deploy-check
     else
-        not_tested "the Helm chart and the alerts: helm and promtool cannot be had here"
+        not_tested "the Helm chart and alerts: helm or promtool is unavailable"
     fi
     if make .tools/actionlint/.installed; then
         make workflow-check
     else
-        not_tested "the workflow for GitHub: actionlint cannot be had here"
+        not_tested "the GitHub workflow: actionlint is unavailable"
     fi
 }
 
 part_kafka() {
     local status=0
     if ! command -v java >/dev/null || ! command -v mvn >/dev/null; then
-        not_tested "with Kafka's tools and other clients: there is no Java or no Maven here"
+        not_tested "with Kafka's tools and other clients: Java or Maven is not installed"
     elif ! make .kafka/kcat/.installed; then
-        not_tested "with Kafka's tools and other clients: kcat cannot be had here"
+        not_tested "with Kafka's tools and other clients: kcat is unavailable"
     else
-        timeout --foreground 300 make .kafka/.installed || status=$? # Maven is patient with a repository that does not answer
+        timeout --foreground 300 make .kafka/.installed || status=$? # Maven is slow to time out on an unresponsive repository
         if [ "$status" -eq 124 ]; then
-            not_tested "with Kafka's tools and other clients: Maven's repository does not answer"
+            not_tested "with Kafka's tools and other clients: the Maven repository is not responding"
             return
         fi
         [ "$status" -eq 0 ] || return "$status"
@@ -90,7 +90,7 @@ part_go() {
     if command -v go >/dev/null && go -C client/go list -m >/dev/null; then
         make go-check
     else
-        not_tested "the Go client: there is no Go here of the version in client/go/go.mod"
+        not_tested "the Go client: the Go version in client/go/go.mod is unavailable"
     fi
 }
 
@@ -98,18 +98,18 @@ part_mqtt() {
     if make .mqtt/mosquitto/.installed; then
         make mqtt-check
     else
-        not_tested "beside Mosquitto, nor with its clients and MQTT.js: Mosquitto cannot be had here"
+        not_tested "with Mosquitto, its clients or MQTT.js: Mosquitto is unavailable"
     fi
 }
 
-# Python 3.11 has Django 5.2 with the package django-tasks.
+# Python 3.11 uses Django 5.2 with the django-tasks package.
 part_django() {
     local servers=(.tools/postgresql/.installed)
     [ -n "${GATE:-}" ] || servers+=(.tools/mysql/.installed)
     if make "${servers[@]}"; then
         make django-check
     else
-        not_tested "with Django and SQLAlchemy: PostgreSQL or MySQL cannot be had here"
+        not_tested "with Django and SQLAlchemy: PostgreSQL or MySQL is unavailable"
     fi
 }
 
@@ -117,23 +117,23 @@ part_console() {
     if make chromium; then
         make console-check
     else
-        not_tested "the console: Chromium cannot be had here"
+        not_tested "the console: Chromium is unavailable"
     fi
 }
 
-# Make a target with a version of Python: VERSION TARGET [VARIABLE=VALUE…]
+# Run a target with the given Python version: VERSION TARGET [VARIABLE=VALUE…]
 make_with_python() {
     local python
     python=$(find_python "$1")
     if [ -n "$python" ]; then
         make "${@:2}" PYTHON="$python" VENV=".venv-$1"
     else
-        not_tested "on Python $1 (make $2): this machine has none, and conda-forge's cannot be had"
+        not_tested "on Python $1 (make $2): not available locally or from conda-forge"
     fi
 }
 
-# Steps depend on how each version runs coroutines. Anything else that a version between the oldest and the newest
-# breaks is almost always broken on one of those, too.
+# Steps depend on how each version runs coroutines. Other failures on intermediate versions
+# almost always show up on the oldest or newest version too.
 part_pythons() {
     local version few="tests/unit/sdk/transport tests/unit/sdk/runtime tests/integration/sync/test_sync.py"
     make_with_python "$NEWEST_PYTHON" steps-check
@@ -148,43 +148,43 @@ part_pythons() {
 
 # --- only in the full run -----------------------------------------------------------------------------------------
 
-# Whether a Docker engine runs, or can be started.
+# Succeed if Docker is running or can be started.
 has_docker() {
     local maker=../shared/bin/docker-up
     if ! docker info >/dev/null 2>&1 && [ -x "$maker" ]; then
         "$maker" || true
     fi
     docker info >/dev/null 2>&1 || return 1
-    export MILLPOND_BUILD_NETWORK=host # a build may have no other way to the package index; it is harmless with one
+    export MILLPOND_BUILD_NETWORK=host # builds may need this to reach the package index; otherwise it is harmless
 }
 
 remove_containers() { make down VOLUMES=1 "${CONTAINERS[@]}"; }
 
 part_containers() {
     if ! has_docker; then
-        not_tested "in containers: no Docker engine here, nor can one be had"
+        not_tested "in containers: Docker is unavailable"
         return
     fi
     if ! docker compose version >/dev/null 2>&1; then
         if make .tools/compose/.installed; then
             export DOCKER_CONFIG=$PWD/.tools/compose
         else
-            not_tested "with Compose v2, which is unavailable here"
+            not_tested "with Compose v2, which is unavailable"
         fi
     fi
     command -v docker-compose >/dev/null || not_tested "with Compose 1.29, which is not installed here"
     make containers-check
 }
 
-# TEST_KUBECONFIG names a cluster. Without one, a machine may have a script that makes one. KUBECONFIG never counts.
+# Use the cluster in TEST_KUBECONFIG, or create one with a local script if available. KUBECONFIG is ignored.
 part_kubernetes() {
     local maker=$PWD/../shared/bin/kube-up
     if [ -z "${TEST_KUBECONFIG:-}" ] && [ ! -x "$maker" ]; then
-        not_tested "on a real kubelet: name a cluster in TEST_KUBECONFIG, as docs/internals/contributing.md says"
+        not_tested "on a real kubelet: set TEST_KUBECONFIG (see docs/internals/contributing.md)"
     elif [ -z "${TEST_KUBECONFIG:-}" ] && ! PATH=$PATH:/usr/sbin command -v nft >/dev/null; then
-        not_tested "on a real kubelet: a cluster on this machine needs nft (apt install nftables)"
+        not_tested "on a real kubelet: a local cluster requires nft (apt install nftables)"
     elif ! has_docker; then
-        not_tested "on a real kubelet: no Docker engine here to build the images, nor can one be had"
+        not_tested "on a real kubelet: Docker is required to build the images"
     elif [ -n "${TEST_KUBECONFIG:-}" ]; then
         make kubernetes-check
     else
@@ -192,9 +192,9 @@ part_kubernetes() {
     fi
 }
 
-# shellcheck disable=SC2016,SC2064 # the trap needs the argument now; only the inner shell has the cluster's KUBECONFIG
+# shellcheck disable=SC2016,SC2064 # expand the trap's argument now; only the inner shell has the cluster's KUBECONFIG
 check_on_own_kubernetes() {
-    "$1" run true 2>/dev/null || trap "${1@Q} down" EXIT # a cluster that runs already is somebody else's
+    "$1" run true 2>/dev/null || trap "${1@Q} down" EXIT # leave an already running cluster up: it is not ours
     if "$1" up; then
         TEST_LOAD_IMAGES="${1@Q} load" "$1" run sh -c 'TEST_KUBECONFIG=$KUBECONFIG make kubernetes-check'
     else
@@ -208,9 +208,9 @@ part_systems() { make check-systems; }
 
 part_systemd() {
     if ! make .tools/machine/.installed; then
-        not_tested "under a real systemd: that takes root, systemd-nspawn and Debian's packages, which cannot be had here"
+        not_tested "under a real systemd: requires root, systemd-nspawn and Debian packages"
     elif ! unshare --mount --net --pid --cgroup --fork true; then
-        not_tested "under a real systemd: this machine does not allow the namespaces of a container"
+        not_tested "under a real systemd: this machine does not allow container namespaces"
     else
         make systemd-check
     fi
@@ -220,7 +220,7 @@ part_systemd() {
 part_applications() {
     local python
     python=$(find_python 3.12)
-    [ -n "$python" ] || not_tested "with Wagtail on Django 6: this machine has no Python 3.12"
+    [ -n "$python" ] || not_tested "with Wagtail on Django 6: Python 3.12 is unavailable"
     make airflow-check agents-check
     make wagtail-check ${python:+PYTHON="$python"}
 }
@@ -231,14 +231,14 @@ part_connectors() {
     local program
     for program in java mvn curl; do
         if ! command -v "$program" >/dev/null; then
-            not_tested "with Debezium and Iceberg's sink: there is no $program here"
+            not_tested "with Debezium and the Iceberg sink: $program is not installed"
             return
         fi
     done
     if timeout --foreground 600 make connectors; then
         make connectors-check
     else
-        not_tested "with Debezium and Iceberg's sink: they, Kafka Connect or PostgreSQL cannot be had here"
+        not_tested "with Debezium and the Iceberg sink: a connector, Kafka Connect or PostgreSQL is unavailable"
     fi
 }
 
@@ -247,7 +247,7 @@ part_libraries() { make protobuf-check grpc-check; }
 part_installations() { make installations-check; }
 
 part_release() {
-    has_docker || not_tested "the image of a release: no Docker engine here, nor can one be had"
+    has_docker || not_tested "the release image: Docker is unavailable"
     make release
 }
 
@@ -256,9 +256,9 @@ part_new_django() {
     local python
     python=$(find_python 3.12)
     if [ -z "$python" ]; then
-        not_tested "with Django 6: this machine has no Python 3.12, and conda-forge's cannot be had"
+        not_tested "with Django 6: Python 3.12 is not available locally or from conda-forge"
     elif ! make .tools/postgresql/.installed .tools/mysql/.installed; then
-        not_tested "with Django 6: PostgreSQL or MySQL cannot be had here"
+        not_tested "with Django 6: PostgreSQL or MySQL is unavailable"
     else
         make django-check PYTHON="$python" VENV=.venv-3.12 PYTEST_ARGS="-k 'not sqlalchemy' ${PYTEST_ARGS:-}"
     fi
@@ -268,7 +268,7 @@ container_of() {
     docker ps --quiet --filter label=com.docker.compose.project=millpond-ci --filter "label=com.docker.compose.service=$1"
 }
 
-# The brokers advertise names that only their own network knows.
+# The brokers advertise hostnames that resolve only inside their network.
 quickstart_through_one_port() (
     make up "${CONTAINERS[@]}" NAMES=1 "$@"
     if [ $# -gt 0 ]; then
@@ -281,7 +281,7 @@ quickstart_through_one_port() (
 
 part_container_faults() {
     if ! has_docker; then
-        not_tested "under faults in containers: no Docker engine here, nor can one be had"
+        not_tested "with fault injection in containers: Docker is unavailable"
         return
     fi
     trap remove_containers EXIT

@@ -20,10 +20,10 @@ from tests.support.gateway import running
 VALUE = bytes(100)
 ROUNDS = 3
 WORKS = {
-    "write": ("records written, with a call for each", 500_000),
+    "write": ("records written, one per call", 500_000),
     "read": ("records read", 500_000),
     "work": ("messages handled by a worker", 500_000),
-    "bulk": ("records written; the SDK takes them as one list", 500_000),
+    "bulk": ("records written (as one list in the SDK)", 500_000),
     "send": ("records sent one at a time", 500),
 }
 CLIENTS = ("millpond", "python", "franz-go")
@@ -83,9 +83,7 @@ def main() -> None:
         program = Path(directory) / "bench"
         subprocess.run(["go", "build", "-o", program, "."], cwd=Path(__file__).parent / "go", check=True)
         rates = asyncio.run(measure(program))
-    print(
-        "| each second | Go client | Python SDK | franz-go through the gateway |\n| --- | --- | --- | --- |"
-    )
+    print("| per second | Go client | Python SDK | franz-go through the gateway |\n| --- | --- | --- | --- |")
     for work, (title, _) in WORKS.items():
         cells = [
             f"{float(f'{median(it):.2g}'):,.0f}" if (it := rates[work, name]) else "" for name in CLIENTS

@@ -134,16 +134,14 @@ async def throughput() -> list[Target]:
         each, many = await rates(client)
     async with brokers(3) as (_, client):
         each_of_three, many_of_three = await rates(client)
-    how = "one producer, records of 100 bytes, one partition"
+    how = "one producer, 100-byte records, one partition"
     return [
-        Target(
-            "1,000,000 messages/s", two_digits(many), f"one broker, {how}, many records a call", many >= 1e6
-        ),
-        Target("100,000/s on one node", two_digits(each), f"{how}, `enqueue` for each record", each >= 1e5),
+        Target("1,000,000 messages/s", two_digits(many), f"one broker, {how}, bulk writes", many >= 1e6),
+        Target("100,000/s on one node", two_digits(each), f"{how}, one `enqueue` per record", each >= 1e5),
         Target(
             "250,000/s replicated",
             two_digits(many_of_three),
-            f"three brokers, {how}, many records a call; {two_digits(each_of_three)} with `enqueue` for each",
+            f"three brokers, {how}, bulk writes; {two_digits(each_of_three)} with per-record `enqueue`",
             many_of_three >= 250_000,
         ),
     ]
@@ -163,10 +161,10 @@ async def replicated_million() -> list[Target]:
         producer_us, *brokers_us = used.microseconds_each(2 * ROUNDS * RECORDS)
     own_cores_rate = 1e6 / max(producer_us, *brokers_us)
     how = (
-        "one producer, records of 100 bytes, one partition, many records a call. "
-        f"A record costs the brokers {busiest_first(brokers_us)}, "
-        f"and the producer {two_digits(producer_us)} µs: "
-        f"a core for each has time for {two_digits(own_cores_rate)}/s"
+        "one producer, 100-byte records, one partition, bulk writes. "
+        f"Cost per record: brokers {busiest_first(brokers_us)}; "
+        f"producer {two_digits(producer_us)} µs. "
+        f"One core per process would allow up to {two_digits(own_cores_rate)}/s"
     )
     return [Target("1,000,000/s on three brokers", two_digits(rate), how, rate >= MILLION)]
 
@@ -189,10 +187,10 @@ async def mqtt_queue() -> list[Target]:
             p99s_ms.append(at(waits_ms, 0.99))
         gateway_us, broker_us = used.microseconds_each(JOB_ROUNDS * count)
     how = (
-        f"one broker, one sender, {mqtt_queues.WORKERS} workers, QoS 1, "
-        f"from when a job is due until a worker has it; median {two_digits(median(medians_ms))} ms. "
-        f"A job costs the gateway {two_digits(gateway_us)} µs and the broker {two_digits(broker_us)} µs, "
-        f"of the {1e6 / JOBS_A_SECOND:.0f} µs that a core has for it"
+        f"one broker, one publisher, {mqtt_queues.WORKERS} workers, QoS 1, "
+        f"from scheduled send time to delivery; median {two_digits(median(medians_ms))} ms. "
+        f"Cost per job: gateway {two_digits(gateway_us)} µs, broker {two_digits(broker_us)} µs, "
+        f"against a budget of {1e6 / JOBS_A_SECOND:.0f} µs per core"
     )
     p99_ms = median(p99s_ms)
     return [
@@ -212,12 +210,12 @@ async def scheduled_million() -> list[Target]:
         waiting = MILLION - await stage.produced("later")
     how = (
         f"three brokers, 100 bytes each, scheduled at {two_digits(rate)}/s in requests of "
-        f"{schedules.REQUEST_MESSAGES}. A message costs the brokers {busiest_first(brokers_us)}, "
-        f"and all of them at most {two_digits(grown_mb)} MB of a broker's memory. "
-        f"Others that come due meanwhile are {two_digits(median(late_ms))} ms late; "
+        f"{schedules.REQUEST_MESSAGES}. Broker cost per message: {busiest_first(brokers_us)}. "
+        f"Memory grows by at most {two_digits(grown_mb)} MB per broker. "
+        f"Other scheduled messages arrive {two_digits(median(late_ms))} ms late; "
         f"p99 {two_digits(at(late_ms, 0.99))} ms"
     )
-    return [Target("1,000,000 scheduled messages", f"{waiting:,} wait", how, waiting == MILLION)]
+    return [Target("1,000,000 scheduled messages", f"{waiting:,} pending", how, waiting == MILLION)]
 
 
 async def latency() -> list[Target]:
@@ -255,14 +253,13 @@ async def latency() -> list[Target]:
         Target(
             "publish p99 below 10 ms",
             f"{two_digits(at(published, 0.99))} ms",
-            f"{how}, from when a record is due until it is acknowledged; "
-            f"median {two_digits(median(published))} ms",
+            f"{how}, from scheduled send time to acknowledgement; median {two_digits(median(published))} ms",
             at(published, 0.99) < 10,
         ),
         Target(
             "consume p99 below 5 ms",
             f"{two_digits(at(consumed, 0.99))} ms",
-            f"from then on until a consumer has it; from end to end {two_digits(at(both, 0.99))} ms",
+            f"from acknowledgement to delivery; end-to-end {two_digits(at(both, 0.99))} ms",
             at(consumed, 0.99) < 5,
         ),
     ]
@@ -290,7 +287,7 @@ async def rebalances() -> list[Target]:
             each.cancel()
         await asyncio.gather(*members, return_exceptions=True)
     took = sorted(joins + leaves)
-    how = f"{len(took)} joins and leaves of a group of {MEMBERS}, 12 partitions, until they are shared out"
+    how = f"{len(took)} joins and leaves in a group of {MEMBERS}, 12 partitions, until all are assigned"
     return [
         Target(
             "rebalance below 1 s",
@@ -322,18 +319,18 @@ async def failovers() -> list[Target]:
                 writer.cancel()
         await settled(client)
         missing = await asyncio.to_thread(check, cluster.bootstrap, acknowledged)
-    how = f"{KILLS} times SIGKILL to a leader, half of them the controller, until the next acknowledged write"
+    how = f"{KILLS} leader kills (SIGKILL; half were also the controller), until the next acknowledged write"
     return [
         Target(
-            "fail-over below 5 s",
+            "failover below 5 s",
             f"{two_digits(max(took))} s at most",
             f"{how}; median {two_digits(median(took))} s",
             max(took) < 5,
         ),
         Target(
-            "nothing lost",
+            "no data loss",
             f"{missing:,} of {len(acknowledged):,} records",
-            "what was acknowledged during these kills, read by another process",
+            "records acknowledged during these kills, verified by another process",
             not missing,
         ),
     ]
@@ -365,7 +362,7 @@ def main() -> None:
         parser.error(f"{unknown[0]} is not one of {', '.join(WORKS)}")
     found = [each for name in names or WORKS for each in measure(name)]
     table = Table()
-    for heading in ("asked for", "measured", "", "how", "cores of others"):
+    for heading in ("target", "measured", "", "method", "other load (cores)"):
         table.add_column(heading)
     for each in found:
         table.add_row(

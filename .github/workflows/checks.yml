@@ -1,4 +1,4 @@
-# Runs the gate for each change, and the parts of `.ci/run full` side by side at night and for a release.
+# Runs the gate on every change. Nightly and release builds run the parts of `.ci/run full` in parallel.
 name: checks
 
 on:
@@ -51,7 +51,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the version of a build and the tests of upgrades need the history
+          fetch-depth: 0 # versioning and upgrade tests need the full history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
@@ -63,8 +63,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: sudo apt-get update --quiet # tools.mk unpacks some of the system's packages
-      - name: Make a Kubernetes cluster
+      - run: sudo apt-get update --quiet # tools.mk unpacks some system packages
+      - name: Create a Kubernetes cluster
         if: ${{ matrix.part == 'kubernetes' }}
         run: |
           kind create cluster --kubeconfig "$RUNNER_TEMP/kubeconfig" --wait 3m
@@ -73,7 +73,7 @@ jobs:
       - run: .ci/run "$PART"
         env:
           PART: ${{ matrix.part }}
-      - name: Warn of what was not tested
+      - name: Warn about skipped checks
         run: sed -n -E 's/^(NOT TESTED|INCOMPLETE)/::warning::&/p' build/times/parts.txt
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
@@ -95,7 +95,7 @@ jobs:
           python-version: "3.13"
       - run: make demo
 
-  # One name for a branch's rules to require, whatever the parts are.
+  # A single status check for branch protection, independent of the matrix.
   all:
     needs: part
     if: ${{ always() }}

@@ -23,19 +23,19 @@ README: Final = Path(__file__).parents[2] / "README.md"
 HEADLINES: Final = (
     ("keyed records written per second, 12 partitions", "keys-12", 0.0),
     ("1 kB models written per second: synchronous, keys, headers, lz4", "models-write", 0.0),
-    ("those models read per second", "models-read", 0.0),
-    ("from a send to a reader at 2,000 keyed records per second, median", "steady-12", 0.0),
+    ("1 kB models read per second", "models-read", 0.0),
+    ("median end-to-end latency at 2,000 keyed records per second", "steady-12", 0.0),
     ("best case (no keys, one partition): records written per second", "each", 0.0),
     ("best case: records read per second", "read", 0.0),
     ("work queue messages per second, one worker", "jobs", 0.0),
-    ("one awaited send, median", "await", 0.0),
-    ("the same on a disk whose syncs take 2 ms, as in a cloud", "await", SYNC_MS),
+    ("median latency of a single send", "await", 0.0),
+    ("the same with 2 ms syncs (simulated cloud disk)", "await", SYNC_MS),
 )
 KEYED: Final = tuple(name for name, work in WORKS.items() if work.partitions)
 KEYED_COLUMNS: Final = {
     OURS: OURS,
     "gRPC only": "millpond, gRPC only",
-    "earlier": "the last release",
+    "earlier": "previous release",
     "Kafka": "Kafka, `flush.messages=1`",
     "Kafka unsynced": "Kafka, not synced",
 }
@@ -55,9 +55,9 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
         return f"| {title} | {' | '.join('' if each is None else cell(each) for each in its)} |"
 
     built = "with" if machine["python_is_optimized"] else "without"
-    yield f"On {machine['cores']} cores ({machine['model']}) that servers and clients share, with Python"
-    yield f"{machine['python']}, built {built} `--enable-optimizations`."
-    yield f"Other programs took at most {max(each['other_cores'] for each in found):.2f} cores in any row."
+    yield f"Measured on {machine['cores']} cores ({machine['model']}) shared by servers and clients. Python"
+    yield f"{machine['python']} was built {built} `--enable-optimizations`."
+    yield f"Other processes used at most {max(each['other_cores'] for each in found):.2f} cores in any row."
     whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS) or setting.sync_ms]
     for setting, works in ((str(each), each.works) for each in whole):
         yield f"\n| {setting} | {names} |\n{rule}"
@@ -66,11 +66,11 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
             for name in works
             if name not in KEYED
         )
-        title = "the servers' CPU time for a million records, a call for each"
+        title = "server CPU time per million records, one call per record"
         yield line(title, setting, "each", lambda each: f"{two_digits(each['server_cpu_seconds'])} s")
-        title = "the servers' memory afterwards"
+        title = "server memory after the run"
         yield line(title, setting, "each", lambda each: f"{two_digits(each['memory_mib'])} MiB")
-    yield f"\n| a call for each record | {names} | {OURS}, many records a call |\n{rule} --- |"
+    yield f"\n| writes, one call per record | {names} | {OURS}, bulk writes |\n{rule} --- |"
     for setting in map(str, SETTINGS[len(whole) :]):
         yield f"{line(setting, setting, 'each', _figure)} {_figure(by_row[setting, 'columns', OURS])} |"
 
@@ -93,7 +93,7 @@ def _figure(measured: Measured) -> str:
 
 def asked(found: Sequence[Measured]) -> Iterator[str]:
     """Yield the lines of the table of targets."""
-    yield "| asked for | measured | met | how |\n| --- | --- | --- | --- |"
+    yield "| target | measured | met | method |\n| --- | --- | --- | --- |"
     for each in found:
         met = "yes" if each["is_met"] else "**no**"
         yield f"| {each['asked']} | {each['measured']} | {met} | {each['how']} |"

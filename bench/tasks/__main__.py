@@ -86,9 +86,9 @@ def compare(
                     turns.rounds[work].append(found := turns.take(work, seconds))
                     print(name, work, {key: round(value, 2) for key, value in found.items()}, file=sys.stderr)
     yield (
-        f"| | jobs a second, {MANY:,} in a call | jobs a second, a call for each | ms from `enqueue` "
-        "to result; median, p99 | µs of processor time for a job of the first column; "
-        f"{', '.join(PARTS)} | the same for a job that is alone |"
+        f"| | jobs per second, {MANY:,} per call | jobs per second, one per call | ms from `enqueue` "
+        "to result; median, p99 | CPU µs per bulk-enqueued job; "
+        f"{', '.join(PARTS)} | CPU µs for a single job |"
     )
     yield "| --- | --- | --- | --- | --- | --- |"
     for name, turns in all_turns.items():

@@ -45,16 +45,16 @@ async def main() -> int:
         total = corpus.count()
         size_mb = sum(len(line) for name in corpus.names() for line in corpus.lines_of(name)) / 1e6
         files = len(corpus.names())
-        view.say(f"input: {total:,} lines, {size_mb:.1f} MB, of {files:,} Python source files")
+        view.say(f"input: {total:,} lines, {size_mb:.1f} MB, from {files:,} Python source files")
         async with LocalCluster(BROKERS) as cluster, cluster.client() as client:
-            view.say(f"{BROKERS} brokers are a cluster: {cluster.bootstrap}")
+            view.say(f"started a {BROKERS}-broker cluster: {cluster.bootstrap}")
             evidence_files = await written_and_read(cluster, client, Path(directory), total, view)
-            view.say("a fresh process reads everything and compares")
+            view.say("verifying every record from a fresh process")
             proven = await verified(view, "verify.py", in_words, cluster.bootstrap, *evidence_files)
             done = await work_through(cluster, client, Path(directory), view)
             proven &= await verified(view, "verify_jobs.py", jobs_in_words, cluster.bootstrap, done)
         verdict = "PROVEN" if proven else "NOT PROVEN"
-        view.say(f"{verdict} by a fresh process, {time.monotonic() - view.began:.1f} s in all")
+        view.say(f"{verdict} by a fresh process, {time.monotonic() - view.began:.1f} s total")
     return 0 if proven else 1
 
 
@@ -73,8 +73,8 @@ async def written_and_read(
         await group.start(*READERS)
         async with asyncio.timeout(PHASE_SECONDS_MAX):
             await group.shared_by(READERS, corpus.PARTITIONS)
-        view.say(f"{len(READERS)} processes are a consumer group, and share {corpus.PARTITIONS} partitions")
-        view.say("every line is written, with acks of all replicas in sync, and read meanwhile")
+        view.say(f"a consumer group of {len(READERS)} processes shares {corpus.PARTITIONS} partitions")
+        view.say("producing every line with acks from all in-sync replicas, while the group consumes")
         demo = Demo(cluster, client, group, stopwatch, view)
         await demo.act(
             "produce",
@@ -129,7 +129,7 @@ async def verified(
             process.kill()
             await process.wait()
     if not said:
-        view.say("the verifier died")
+        view.say("the verifier crashed")
         return False
     for line in words(json.loads(said)):
         view.say(line)
@@ -141,12 +141,12 @@ def in_words(found: dict[str, Any]) -> list[str]:
     return [
         f"acknowledged lines found at their offsets: {found['acknowledged']:,} of {found['lines']:,}",
         f"missing {found['missing']}, wrong {found['wrong']}, out of order {found['unordered']}",
-        f"files whole: {found['files_whole']:,} of {found['files']:,}",
-        f"there without an acknowledgement, or twice: {found['records'] - found['acknowledged']:,}",
-        f"acknowledged lines that the group processed: {found['processed']:,} of {found['acknowledged']:,}",
-        f"  wrong {found['processed_wrong']}, processed again after a kill: {found['processed_again']:,}",
-        f"committed offsets that were seen: {found['commits']:,}, of which went back: {found['went_back']}",
-        f"  not committed in the end: {found['uncommitted']}",
+        f"complete files: {found['files_whole']:,} of {found['files']:,}",
+        f"unacknowledged or duplicate records: {found['records'] - found['acknowledged']:,}",
+        f"acknowledged lines processed by the group: {found['processed']:,} of {found['acknowledged']:,}",
+        f"  wrong {found['processed_wrong']}, reprocessed after a kill: {found['processed_again']:,}",
+        f"offset commits observed: {found['commits']:,}, moved backward: {found['went_back']}",
+        f"  records left uncommitted: {found['uncommitted']}",
         f"acknowledged heartbeats: {found['heartbeats']:,}, missing {found['heartbeats_missing']}",
     ]
 
@@ -155,9 +155,9 @@ def jobs_in_words(found: dict[str, Any]) -> list[str]:
     """What the verifier of the jobs found."""
     reasons = ", ".join(f"{count} for {reason!r}" for reason, count in found["reasons"].items())
     return [
-        f"jobs done: {found['done']:,}, and among the dead letters: {found['dead']} ({reasons})",
-        f"  neither {found['missing']}, both {found['done_and_dead']}, with a wrong result {found['wrong']}",
-        f"  done again after a worker's death: {found['done_again']}",
+        f"jobs completed: {found['done']:,}, dead-lettered: {found['dead']} ({reasons})",
+        f"  neither {found['missing']}, both {found['done_and_dead']}, wrong results {found['wrong']}",
+        f"  rerun after a worker crash: {found['done_again']}",
     ]
 
 

@@ -64,17 +64,15 @@ class Demo:
         held = self._group.partitions_of(victim)
         killed_at = time.monotonic()
         await self._group.kill(victim)
-        self._view.say(f"SIGKILL to {victim} of the group, after {done:,} records; it read {_numbers(held)}")
+        self._view.say(f"SIGKILL to consumer {victim} after {done:,} records; it owned {_numbers(held)}")
         async with asyncio.timeout(BACK_SECONDS_MAX):
             await self._group.shared_by(others, corpus.PARTITIONS)
             now = time.monotonic() - killed_at
-            self._view.say(
-                f"  the other two read them, from where the group had committed: {now:.1f} s after"
-            )
+            self._view.say(f"  the other two resumed from the committed offsets {now:.1f} s after the kill")
             await self._group.start(victim)
             await self._group.shared_by(READERS, corpus.PARTITIONS)
         now = time.monotonic() - killed_at
-        self._view.say(f"  a new process has joined, and reads its share: {now:.1f} s after")
+        self._view.say(f"  a new consumer joined and was assigned partitions {now:.1f} s after the kill")
 
     async def kill_coordinator(self, done: int) -> None:
         """SIGKILL to the broker that coordinates the group; the group commits again when this returns."""
@@ -88,11 +86,11 @@ class Demo:
                 lambda found: sum(each.committed or 0 for each in found.offsets) > written
             )
             now = time.monotonic() - killed_at
-            self._view.say(f"  the group has committed lines that were written since: {now:.1f} s after")
+            self._view.say(f"  the group committed offsets for new records {now:.1f} s after the kill")
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(next_commit())
-            await self._strike(victim, "the group's coordinator", done)
+            await self._strike(victim, "the group coordinator", done)
 
     async def finish_reading(self) -> None:
         """Wait until the group has committed everything, and let its processes end."""
@@ -100,9 +98,7 @@ class Demo:
         async with asyncio.timeout(PHASE_SECONDS_MAX):
             await self._group.until(lambda found: not any(each.lag_records for each in found.offsets))
             now = time.monotonic() - began
-            self._view.say(
-                f"the group has read and committed all of it {now:.1f} s after the last line was written"
-            )
+            self._view.say(f"the group consumed and committed everything {now:.1f} s after the last write")
             await self._group.leave(*READERS)
 
     async def _strike(self, victim: int, what: str, done: int) -> None:
@@ -115,12 +111,12 @@ class Demo:
             async with asyncio.timeout(BACK_SECONDS_MAX):
                 at = [await self._stopwatch.next_write(partition, killed_at) for partition in beats]
             took = f"{max(at) - killed_at:.2f} s after the kill"
-            self._view.say(f"  next acknowledged write to what it led: {took}")
+            self._view.say(f"  next acknowledged write to its partitions: {took}")
         async with asyncio.timeout(BACK_SECONDS_MAX):
             await self._cluster.aio.restart(victim - 1)
             await self._settled()
         now = time.monotonic() - killed_at
-        self._view.say(f"  broker {victim} was started again and all replicas are in sync: {now:.1f} s after")
+        self._view.say(f"  broker {victim} restarted; all replicas in sync {now:.1f} s after the kill")
 
     async def _led_by(self, broker: int, topic: str = corpus.TOPIC) -> list[int]:
         found = {each.name: each for each in await self._client.admin.list_topics()}[topic]
@@ -166,13 +162,13 @@ async def work(
                 while process.returncode is None and tally.count() < share * total:  # noqa: ASYNC110 - see above
                     await asyncio.sleep(POLL_SECONDS)
                 if process.returncode is not None:
-                    raise RuntimeError(f"{name} ended with {process.returncode} before the next kill")
+                    raise RuntimeError(f"{name} exited with code {process.returncode} before the next kill")
                 if number == len(strikes):
                     process.stdin.close()
                 await strike(tally.count())
             process.stdin.close()
             if await process.wait():
-                raise RuntimeError(f"{name} ended with {process.returncode}")
+                raise RuntimeError(f"{name} exited with code {process.returncode}")
     finally:
         process.stdin.close()
         if process.returncode is None:
@@ -182,5 +178,5 @@ async def work(
 
 def _numbers(partitions: list[int]) -> str:
     if not partitions:
-        return "no partition"
+        return "no partitions"
     return f"partition{'' if len(partitions) == 1 else 's'} {', '.join(map(str, partitions))}"

@@ -93,7 +93,7 @@ class Group:
 
     def _check(self, name: str) -> None:
         if status := self._processes[name].returncode:
-            raise RuntimeError(f"{name} ended with {status}")
+            raise RuntimeError(f"{name} exited with code {status}")
 
     async def watch(self) -> None:
         """Ask how far the group is, and write it down, until cancelled. Raises RuntimeError if a process

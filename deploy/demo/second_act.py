@@ -55,7 +55,7 @@ class Workers:
             )
             status = await process.wait()
             if status > 0:
-                raise RuntimeError(f"{name} ended with {status}")
+                raise RuntimeError(f"{name} exited with code {status}")
             self.deaths += status < 0
 
     def kill(self, name: str) -> None:
@@ -75,19 +75,19 @@ class SecondAct:
     async def kill_worker(self, done: int) -> None:
         """SIGKILL to a worker."""
         self._workers.kill(WORKERS[0])
-        self._view.say(f"SIGKILL to {WORKERS[0]}, after {done:,} jobs; another one is started")
+        self._view.say(f"SIGKILL to {WORKERS[0]} after {done:,} jobs; starting a replacement")
 
     async def kill_leader(self, done: int) -> None:
         """SIGKILL to a broker that hands out jobs; back again when this returns."""
         (topic,) = [each for each in await self._client.admin.list_topics() if each.name == TOPIC]
-        await self._kill(topic.partitions[0].leader, "which hands out jobs", done)
+        await self._kill(topic.partitions[0].leader, "a partition leader", done)
 
     async def kill_coordinator(self, done: int) -> None:
         """The same with the broker that knows what is done."""
         topics = await self._client.admin.list_topics(internal=True)
         (queues,) = [each for each in topics if each.name == "__queues"]
         leader = queues.partitions[partition_for(GROUP.encode(), len(queues.partitions))].leader
-        await self._kill(leader, "which keeps what is done", done)
+        await self._kill(leader, "the queue coordinator", done)
 
     async def _kill(self, broker: int | None, what: str, done: int) -> None:
         assert broker is not None, "asked while every partition has a leader"
@@ -118,7 +118,7 @@ async def work_through(cluster: LocalCluster, client: millpond.Client, directory
     await client.admin.create_topic(TOPIC, partitions=PARTITIONS)
     async with client.producer() as producer:
         await producer.send_many(TOPIC, [json.dumps(job).encode() for job in jobs()])
-    view.say(f"{JOBS:,} jobs are in a queue for {len(WORKERS)} workers; one of them kills whoever takes it")
+    view.say(f"enqueued {JOBS:,} jobs for {len(WORKERS)} workers; one job kills any worker that runs it")
     began = time.monotonic()
     async with asyncio.timeout(PHASE_SECONDS_MAX), Workers(cluster.bootstrap, done) as workers:
         act = SecondAct(cluster, client, workers, view)
@@ -130,7 +130,7 @@ async def work_through(cluster: LocalCluster, client: millpond.Client, directory
             return len(seen) - before
 
         tally = Tally(done, is_new)
-        view.progress = lambda: f"jobs done: {tally.count():,} of {JOBS:,}"
+        view.progress = lambda: f"jobs completed: {tally.count():,} of {JOBS:,}"
         strikes: list[tuple[float, Callable[[int], Awaitable[None]]]] = [
             (0.2, act.kill_worker),
             (0.3, act.kill_leader),
@@ -143,5 +143,5 @@ async def work_through(cluster: LocalCluster, client: millpond.Client, directory
             await asyncio.sleep(POLL_SECONDS)
     view.progress = str
     took = time.monotonic() - began
-    view.say(f"every job is done or dead after {took:.1f} s, in which {workers.deaths} workers died")
+    view.say(f"all jobs completed or dead-lettered in {took:.1f} s, despite {workers.deaths} worker crashes")
     return done

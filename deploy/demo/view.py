@@ -66,7 +66,7 @@ class View:
             states.append(
                 f" {broker.id} {broker.state}{' (controller)' if broker.controller else ''} ", style
             )
-        table = Table("partition", "leader", "in sync", "high watermark", "group has read", title=topic.name)
+        table = Table("partition", "leader", "in sync", "high watermark", "committed", title=topic.name)
         for partition in topic.partitions:
             whole = len(partition.isr) == len(partition.replicas)
             table.add_row(

@@ -1,7 +1,7 @@
-# One broker. The compiler's world, pip included, stays in the first stage; the second has Python, one virtual
-# environment, and a user who may write to nothing but the data volume.
+# The broker image. Build tools stay in the build stage. The final stage contains Python and one virtual
+# environment, and runs as a user that can write only to the data volume.
 #
-# The build sees no .git, so it is told the version. Without that, the image says 0.1.0.dev0+unknown.
+# The build context excludes .git, so pass the version explicitly. It defaults to 0.1.0.dev0+unknown.
 #
 #   docker build --tag millpond --build-arg MILLPOND_BUILD_VERSION="$(python3 deploy/version.py)" \
 #       --file deploy/docker/Dockerfile .
@@ -11,8 +11,8 @@ RUN python3 requirements.py > /requirements.txt
 
 FROM python:3.13-slim AS build
 WORKDIR /src
-# What it depends on, before its code: while that list is the same, nothing is installed anew. Nothing is compiled:
-# pysyncobj, which is Python alone, is the one that comes without a wheel.
+# Install dependencies first, so this layer stays cached until they change. Nothing is compiled:
+# only pysyncobj lacks a wheel, and it is pure Python.
 COPY --from=requirements /requirements.txt ./
 COPY constraints.txt ./
 RUN python3 -m venv --without-pip /opt/venv \
@@ -26,7 +26,7 @@ ARG MILLPOND_BUILD_VERSION
 RUN python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --no-deps .
 
 FROM python:3.13-slim
-# Fixed numbers, so that volumes and secrets can be made for it beforehand; no name, no shell, no home needed.
+# A fixed UID and GID let you prepare volumes and secrets in advance. No username, shell or home is needed.
 RUN mkdir --mode=0700 /var/lib/millpond && chown 10001:10001 /var/lib/millpond
 COPY --from=build /opt/venv /opt/venv
 COPY deploy/docker/ready.py deploy/docker/secret.py deploy/docker/certificates.py /opt/millpond/
@@ -40,7 +40,7 @@ WORKDIR /var/lib/millpond
 VOLUME /var/lib/millpond
 EXPOSE 7070 7071 7072
 STOPSIGNAL SIGTERM
-# Ready, not merely alive: it is registered with its cluster and takes records.
+# Checks readiness, not just liveness: the broker has joined its cluster and accepts records.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=2m --retries=3 \
     CMD ["python3", "-I", "-S", "/opt/millpond/ready.py"]
 ENTRYPOINT ["millpond"]

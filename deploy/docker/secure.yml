@@ -1,5 +1,5 @@
-# `make up SECURE=1`: what the services of docker-compose.yml get in addition, so that all connections are encrypted, and
-# clients need a token. Certificates are in a directory, not in single files, whose old contents a container would keep.
+# Overrides for docker-compose.yml, applied by `make up SECURE=1`: encrypt all connections and require client tokens.
+# Certificates are mounted as a directory, because individually mounted files would go stale when replaced.
 x-broker: &broker
   environment:
     MILLPOND_TLS__CERTIFICATE: /run/certificates/brokers.crt

@@ -79,7 +79,7 @@ def test_the_full_run_has_all_parts_whole_and_ends_with_what_was_not_tested(run)
     prerequisites = {"wheel-check"}
     assert made | prerequisites >= wanted
     assert "GATE=1" not in done.stdout
-    summary = done.stdout.rpartition("processor\n")[2]
+    summary = done.stdout.rpartition("CPU\n")[2]
     assert "NOT TESTED by mqtt-check" in summary
     assert "NOT TESTED in containers" in summary
     assert "NOT TESTED on Python 3.14" in summary
@@ -89,7 +89,7 @@ def test_the_chart_is_tested_only_in_a_cluster_that_is_named_for_it(run, tmp_pat
     (tmp_path / "bin/docker").write_text("#!/bin/sh\n")
     done, made = run("kubernetes", KUBECONFIG="production")
     assert "kubernetes-check" not in made
-    assert "NOT TESTED on a real kubelet" in done.stdout.rpartition("processor\n")[2]
+    assert "NOT TESTED on a real kubelet" in done.stdout.rpartition("CPU\n")[2]
     assert "kubernetes-check" in run("kubernetes", TEST_KUBECONFIG="trial")[1]
 
 

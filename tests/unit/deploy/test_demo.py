@@ -123,9 +123,9 @@ async def test_work_that_fails_or_ends_before_a_kill_is_an_error(tmp_path: Path)
         pass
 
     command, tally = _worker(tmp_path, status=3)
-    with pytest.raises(RuntimeError, match=r"work ended with 3$"):
+    with pytest.raises(RuntimeError, match=r"work exited with code 3$"):
         await acts.work("work", command, tally, 100, [(0.2, strike)])
-    with pytest.raises(RuntimeError, match="work ended with 0 before the next kill"):
+    with pytest.raises(RuntimeError, match="work exited with code 0 before the next kill"):
         await acts.work("work", ["-c", ""], Tally(tmp_path / "none", len), 100, [(0.2, strike)])
 
 
