@@ -36,11 +36,11 @@ def test_the_charts_show_a_known_backlog_and_wait_and_mark_what_a_lost_broker_ha
         block_until(lambda: gateway.ok("GET", "/v1/history")["series"]["backlog"][-1] == 10)
         page = console.open("/", gateway=gateway)
         expect(legend(page, "Backlog")).to_contain_text(re.compile(r"Queues 10\s*Groups"))
-        expect(legend(page, "Wait for a worker")).to_contain_text("Median 7 h")
+        expect(legend(page, "Queue wait time")).to_contain_text("Median 7 h")
 
         cluster.kill(1)
         expect(legend(page, "Backlog")).to_contain_text("Queues 5 (partial)")
-        expect(page.get_by_text("Dashed lines are partial")).to_be_visible()
+        expect(page.get_by_text("Dashed lines indicate partial data")).to_be_visible()
         console.check("overview-partial")
         page.close()
 
@@ -95,11 +95,11 @@ def test_a_job_has_one_wait_and_one_length_wherever_they_are_shown(console, clus
         None,
     ]
 
-    last = page.get_by_role("list", name="Time line").get_by_role("listitem").last
+    last = page.get_by_role("list", name="Timeline").get_by_role("listitem").last
     expect(last).to_contain_text(re.compile("Done .* since it was enqueued"))
     whole = page.locator(".run-row:not(.run-axis) .run-length").first.inner_text()
     expect(last).to_contain_text(f"Done {whole} since")
-    took = page.locator("dt:text-is('Last attempt took') + dd").inner_text()
+    took = page.locator("dt:text-is('Last attempt duration') + dd").inner_text()
     expect(page.locator(".run-row .bar-done").first).to_have_attribute("title", f"Done ({took})")
 
     page.goto(f"/#/tasks/{name}?tab=latency")

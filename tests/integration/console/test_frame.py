@@ -17,7 +17,7 @@ def test_a_token_or_a_password_signs_in(console, gateway, client, name):
     secret = page.get_by_label("Token or password")
     secret.fill("mpt_wrong")
     secret.press("Enter")
-    expect(page.get_by_role("alert")).to_contain_text("does not accept")
+    expect(page.get_by_role("alert")).to_contain_text("Invalid token or password")
     console.check("sign-in")
     secret.fill(gateway.token)
     secret.press("Enter")
@@ -64,7 +64,7 @@ def test_a_lost_connection_is_shown_over_the_last_data_until_it_is_back(console)
     expect(page.get_by_text("1 of 1", exact=True)).to_be_visible()
     page.context.set_offline(True)
     lost = page.get_by_role("alert")
-    expect(lost).to_contain_text("The connection is lost.")
+    expect(lost).to_contain_text("Connection lost.")
     expect(page.get_by_text("1 of 1", exact=True)).to_be_visible()
     console.check("lost")
     page.context.set_offline(False)
@@ -76,7 +76,7 @@ def test_a_list_says_when_its_figures_lack_a_broker(console, gateway):
     answer = gateway.ok("GET", "/v1/summaries/queues") | {"complete": False}
     page.route("**/v1/summaries/queues*", lambda route: route.fulfill(json=answer))
     page.goto("/#/queues")
-    expect(page.locator("main")).to_contain_text("These figures may be too low")
+    expect(page.locator("main")).to_contain_text("These counts may be too low")
 
 
 def test_unknown_addresses_and_names_say_so(console):

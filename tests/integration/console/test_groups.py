@@ -77,12 +77,12 @@ def test_offsets_are_reset_as_the_preview_says_and_not_before(console, gateway, 
     button(page, "Reset offsets").click()
     form = dialog(page)
     expect(form).to_contain_text("read 5 records again, and skip 0 records")
-    form.get_by_label("Move to").select_option("The end")
+    form.get_by_label("Move to").select_option("End")
     expect(form).to_contain_text("read 0 records again, and skip 3 records")
-    form.get_by_label("Move to").select_option("A time")
+    form.get_by_label("Move to").select_option("Timestamp")
     form.get_by_label("Time", exact=True).fill("2001-02-03T04:05")
     expect(form).to_contain_text("read 5 records again")
-    form.get_by_label("Move to").select_option("Forward or back")
+    form.get_by_label("Move to").select_option("Relative offset")
     expect(button(form, "Reset")).to_be_disabled()
     form.get_by_label("Records").fill("-2")
     expect(form).to_contain_text("read 2 records again")
@@ -94,7 +94,7 @@ def test_offsets_are_reset_as_the_preview_says_and_not_before(console, gateway, 
     console.expect_refusal(404)  # a refresh may still ask for the group
     button(page, "Delete").click()
     expect(dialog(page)).to_contain_text("2 partitions")
-    button(dialog(page), "Delete the group").click()
+    button(dialog(page), "Delete group").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Groups")
     assert group.name not in [each.group for each in client.admin.list_groups()]
 
@@ -103,7 +103,7 @@ def test_a_reset_to_the_end_skips_no_more_than_its_preview_said(console, gateway
     gateway.ok("DELETE", group.member)
     page = console.open(group.view)
     button(page, "Reset offsets").click()
-    dialog(page).get_by_label("Move to").select_option("The end")
+    dialog(page).get_by_label("Move to").select_option("End")
     expect(dialog(page)).to_contain_text("skip 3 records")
     first = client.admin.describe_group(group.name).offsets[0]
     gateway.ok("POST", f"/v1/topics/{first.topic}/messages", {"value": "late", "partition": first.partition})
@@ -122,7 +122,7 @@ def test_a_reader_can_neither_reset_nor_delete(console, gateway, group):
 def test_a_topic_names_the_groups_and_queues_that_read_it(console, gateway, group):
     gateway.ok("POST", "/v1/queues", {"topic": group.topic, "group": "archiver"})
     page = console.open(f"/topics/{group.topic}")
-    tab(page, "Readers").click()
+    tab(page, "Consumers").click()
     expect(rows(page, "archiver").locator("td").nth(2)).to_have_text("8")
     expect(link(page, group.name)).to_be_visible()
     console.check("topic-readers")

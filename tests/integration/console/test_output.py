@@ -46,7 +46,7 @@ def test_the_output_is_text_that_grows_through_a_restart_and_a_new_gateway(conso
     with running(cluster.bootstrap) as first:
         page = console.open(f"/tasks/{speak.app.name}/{job.id}", token=cluster.admin_token, gateway=first)
         expect(output_of(page)).to_have_text(f"{MARKUP} {FOREIGN}")
-    expect(page.get_by_text("Not up to date: The gateway does not answer.")).to_be_visible()
+    expect(page.get_by_text("Refresh failed: The gateway is not responding.")).to_be_visible()
     job.signal("go")
     with running(cluster.bootstrap, "--http", first.address):
         expect(output_of(page)).to_contain_text(LONG)
@@ -62,7 +62,7 @@ def test_the_page_keeps_the_end_of_a_long_output_and_follows_a_retry(console, sp
     job.signal("go", "fail")
     page = console.open(f"/tasks/{speak.app.name}/{job.id}")
     expect(output_of(page)).to_contain_text("late")
-    expect(page.get_by_text("keeps only the last 100,000 characters")).to_be_visible()
+    expect(page.get_by_text("Showing only the last 100,000 characters")).to_be_visible()
     assert output_of(page).text_content() == ("word " * 20_000 + "late")[-100_000:]
     expect(button(page, "Retry")).to_be_visible()
     job.retry(from_step="go")

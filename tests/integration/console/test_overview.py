@@ -71,12 +71,12 @@ def test_every_view_says_that_a_cluster_is_a_standby_until_it_is_promoted(consol
         page = console.open("/topics", gateway=gateway)
         role = page.locator(".role")
         expect(role).to_contain_text(
-            "This cluster is a standby, and takes no writes. It has no recovery point"
+            "This cluster is a standby and does not accept writes. It has no recovery point"
         )
         with cli.start("mirror", "run", "--from", source.bootstrap) as mirror:
             try:
                 page.get_by_role("link", name="Overview").click()
-                expect(role).to_contain_text(re.compile(f"standby of {source.bootstrap}.*everything up to"))
+                expect(role).to_contain_text(re.compile(f"standby of {source.bootstrap}.*recovery point is"))
                 expect(page.get_by_text("Nothing needs attention.")).to_be_visible()
                 console.check("overview-standby")
             finally:
@@ -84,7 +84,9 @@ def test_every_view_says_that_a_cluster_is_a_standby_until_it_is_promoted(consol
         troubled = {"age": 600, "silent": 300, "gaps": 2, "problem": MARKUP, "warning": "it is open"}
         answer = gateway.ok("GET", "/v1/role") | troubled
         page.route("**/v1/role", lambda route: route.fulfill(json=answer))
-        expect(role.locator(".bad")).to_contain_text(re.compile("10 min ago.*silent for 5 min.*2 gaps.*<img"))
+        expect(role.locator(".bad")).to_contain_text(
+            re.compile("10 min ago.*not reported for 5 min.*2 gaps.*<img")
+        )
         expect(role).to_contain_text("Warning: it is open.")
         page.unroute("**/v1/role")
         cli.run("mirror", "promote")

@@ -84,7 +84,7 @@ def test_each_state_has_its_list_and_awkward_data_stays_text(console, failing_qu
     expect(rows(page)).to_have_count(1)
     console.check("queues")
     link(page, failing_queue.topic).click()
-    expect(page.locator("main")).to_contain_text("are kept")
+    expect(page.locator("main")).to_contain_text("retained")
     console.check("queue")
     for name, count, text in (("Ready", 2, "first"), ("Leased", 1, "held"), ("Waiting", 1, "no answer")):
         tab(page, name).click()
@@ -185,6 +185,6 @@ def test_waiting_messages_are_retried_now_and_finished_ones_replayed(console, fa
     button(page, "Replay").click()
     expect(button(dialog(page), "Replay")).to_be_disabled()
     dialog(page).get_by_label("Sent since").fill("2020-01-01T00:00")
-    expect(dialog(page)).to_contain_text("4 messages again, including any that were purged or are dead")
+    expect(dialog(page)).to_contain_text("4 messages again, including any that were purged or dead-lettered")
     button(dialog(page), "Replay").click()
     failing_queue.until(ready=7)

@@ -103,7 +103,7 @@ def test_a_run_has_its_attempts_tries_waits_and_children_on_one_axis(console, ap
     }.items():
         assert kinds(run_rows(page, text)) == wanted, text
     assert MARKUP in run_rows(page, FOREIGN).locator(".bar-failed").get_attribute("title")
-    expect(page.get_by_role("list", name="Legend")).to_contain_text("Between tries")
+    expect(page.get_by_role("list", name="Legend")).to_contain_text("Between attempts")
 
     button(page, "Open parts").click()
     expect(run_rows(page, "shop.part")).to_have_count(2)
@@ -119,7 +119,7 @@ def test_a_run_has_its_attempts_tries_waits_and_children_on_one_axis(console, ap
     expect(run_rows(page, "rest").locator(".bar")).to_have_count(0)
     zoomed = run_rows(page, "inner")
     assert edges(zoomed.locator(".bar")) == pytest.approx(edges(zoomed.locator(".run-track")), abs=1)
-    button(page, "Show the whole run").click()
+    button(page, "Reset zoom").click()
     expect(run_rows(page, "rest").locator(".bar")).to_have_count(1)
 
 
@@ -147,7 +147,7 @@ def test_thousands_of_steps_and_many_children_come_in_pages(console, app):
     expect(run_rows(page)).to_have_count(51)
     expect(rows(page, "larger")).to_contain_text("684 KiB, too large to show here")
     button(run, "Open none").click()
-    expect(run).to_contain_text("It has no children")
+    expect(run).to_contain_text("No child jobs")
     button(run, "Open parts").click()
     expect(run_rows(page, "shop.part")).to_have_count(20)
     button(run, "Next children").click()
@@ -176,7 +176,7 @@ def test_a_form_sends_messages_and_one_whose_answer_was_lost_counts_once(console
     expect(dialog(page).get_by_label("Channel")).to_have_value(MARKUP)
     dialog(page).get_by_label("Value").fill("yes")
     button(dialog(page), "Send").click()
-    expect(dialog(page)).to_contain_text("The value is not JSON")
+    expect(dialog(page)).to_contain_text("The value is not valid JSON")
     console.check("send-to-channel")
     console.expect_refusal("ERR_FAILED")
     page.route("**/messages", lose_answer, times=1)
@@ -204,7 +204,7 @@ def test_waiting_jobs_have_their_own_list_and_a_cancellation_can_be_forced(conso
     button(dialog(page), "Cancel 2 jobs").click()
     block_until(lambda: all(job.info().state == "cancelled" for job in delayed))
     link(page, "Waiting 1").click()
-    expect(rows(page)).to_contain_text(["In its step turn 0"])
+    expect(rows(page)).to_contain_text(["In step turn 0"])
 
     button(rows(page), "Cancel job").click()
     button(dialog(page), "Cancel 1 job").click()
@@ -236,11 +236,11 @@ def test_a_stuck_parent_leads_to_the_step_in_which_its_child_hangs(console, app)
         try:
             block_until(lambda: any(child.step for child in job.info().children))
             page = console.open(f"/tasks/{app.name}/{job.id}")
-            children = page.get_by_role("table", name="Children that it waits for")
+            children = page.get_by_role("table", name="Unfinished child jobs")
             expect(children).to_contain_text("and is in its step 'ask the bank'")
             console.check("stuck-parent")
             children.get_by_role("link", name="shop.charge").click()
-            expect(page.get_by_text("In its step 'ask the bank', which began")).to_be_visible()
+            expect(page.get_by_text("Current step: 'ask the bank', started")).to_be_visible()
             assert kinds(run_rows(page, "ask the bank")) == ["running"]
             console.check("stuck-child")
         finally:

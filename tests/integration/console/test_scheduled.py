@@ -53,7 +53,7 @@ def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, c
     button(dialog(page), "Cancel 1 message").click()
     expect(rows(page, MARKUP)).to_have_count(0)
     assert {each.id for each in client.admin.list_scheduled(with_schedules)} == {"yearly-report", "reminder"}
-    page.get_by_label("Kind").select_option("Repeating")
+    page.get_by_label("Type").select_option("Recurring")
     expect(rows(page)).to_have_count(1)
     expect(rows(page)).to_contain_text("yearly-report")
 

@@ -89,7 +89,7 @@ def test_a_person_signs_in_acts_under_their_name_and_signs_out(open_form, consol
     expect(rows(page, "corp")).to_contain_text(site.url)
     assert page.url == asked
     console.check("access-issuers")
-    tab(page, "Your rights").click()
+    tab(page, "Your permissions").click()
     expect(page.locator("main")).to_contain_text("corp:group:support")
 
     token = kept_token(page)
@@ -101,7 +101,7 @@ def test_a_person_signs_in_acts_under_their_name_and_signs_out(open_form, consol
 
     tab(page, "Rules").click()
     button(page, "Add a rule").click()
-    dialog(page).get_by_label("Who").fill("friend-of-ann*")
+    dialog(page).get_by_label("Subject").fill("friend-of-ann*")
     dialog(page).get_by_label("Resource").fill("topic:orders")
     button(dialog(page), "Add").click()
     expect(dialog(page)).to_have_count(0)
@@ -134,7 +134,7 @@ def test_an_expired_token_leads_to_the_form_and_back_to_the_page(open_form, clie
     link(page, "Groups").click()
     brief = client.admin.create_token("brief", expires_in=1)  # in place of the one that lasts for hours
     page.evaluate("async (it) => (await import('/static/frame/api.js')).keepCredential('', it)", brief)
-    expect(page.get_by_role("alert").filter(has_text="Your credential is no longer valid")).to_be_visible()
+    expect(page.get_by_role("alert").filter(has_text="Your credentials are no longer valid")).to_be_visible()
     button(page, "Sign in with corp").click()  # the provider still knows her
     expect(page.get_by_role("banner")).to_contain_text(ANN)
     expect(page.get_by_role("heading", level=1)).to_have_text("Groups")
@@ -188,7 +188,7 @@ def test_a_refusal_of_the_provider_is_shown_and_the_next_attempt_reaches_the_pag
     page = open_form()
     button(page, "Sign in with corp").click()
     page.get_by_role("link", name="Cancel").click()
-    reason = "corp refused the sign-in: End-User aborted interaction (access_denied)"
+    reason = "corp rejected the sign-in: End-User aborted interaction (access_denied)"
     expect(page.get_by_role("alert")).to_have_text(reason)
     sign_in(page)
     expect(page.get_by_role("heading", level=1)).to_have_text("Brokers")

@@ -84,7 +84,7 @@ def test_why_a_job_failed_and_retrying_all_like_it_takes_four_clicks_from_the_ov
     expect(rows(page, "KeyError")).to_contain_text("in resize")
     link(page, "KeyError").click()
     expect(page.get_by_label("Traceback of attempt 2")).to_contain_text("return {photo: sizes[size]}")
-    button(page, "Retry all like it").click()
+    button(page, "Retry all similar").click()
     button(dialog(page), "Retry 3 jobs").click()
     until("done", *shop.alike)
     assert shop.other.info().state == "failed"
@@ -119,10 +119,10 @@ def test_an_app_shows_its_jobs_failures_workers_and_tasks(console, shop):
     console.check("app-failures")
     link(page, "ValueError").click()
     expect(page.get_by_label("Traceback of attempt 1")).to_contain_text(f"{MARKUP} {FOREIGN} {LONG}")
-    expect(page.get_by_role("list", name="Time line")).to_contain_text("Attempt 1 failed: ValueError")
+    expect(page.get_by_role("list", name="Timeline")).to_contain_text("Attempt 1 failed: ValueError")
     expect(page.locator("main")).not_to_contain_text("queue-default")
-    page.get_by_text("Its message and trace").click()
-    expect(page.get_by_role("table", name="Readers")).to_contain_text("dead")
+    page.get_by_text("Message and trace").click()
+    expect(page.get_by_role("table", name="Consumers")).to_contain_text("dead")
     expect(elements_from_markup(page)).to_have_count(0)
     console.check("job")
 
@@ -200,7 +200,7 @@ def test_a_job_says_why_it_waits_and_a_worker_of_two_queues_is_one(console, clus
                 "No worker is running for its queue 'reports'."
             )
             console.check("waiting-job")
-            link(page, "See the workers").click()
+            link(page, "View workers").click()
             expect(tab(page, "Workers")).to_have_text("Workers 1")
             expect(rows(page)).to_contain_text(["images, mail"])
             expect(rows(page)).to_have_count(1)
@@ -231,7 +231,7 @@ def test_a_job_with_steps_gets_a_signal_and_is_retried_from_a_step(console, clus
             until(state, job)
             if state == "failed":
                 button(rows(page, "approved"), "Retry from here").click()
-                button(dialog(page), "Retry from it").click()
+                button(dialog(page), "Retry from step").click()
         assert (job.result(), charged) == (3, [1])
 
 
@@ -253,7 +253,7 @@ def test_a_periodic_task_runs_at_a_click_and_its_job_is_found_without_its_app(co
     page.goto("/#/tasks")
     page.get_by_label("Find a job in any app").fill("no/such job")
     button(page, "Find").click()
-    expect(page.get_by_text("No job no/such job was found.")).to_be_visible()
+    expect(page.get_by_text("Job no/such job was not found.")).to_be_visible()
     console.check("find-job")
     page.get_by_label("Find a job in any app").fill(f" {shop.other.id} ")
     button(page, "Find").click()
@@ -262,5 +262,7 @@ def test_a_periodic_task_runs_at_a_click_and_its_job_is_found_without_its_app(co
 
 def test_failures_are_charted_by_task(console, shop):
     page = console.open(f"/tasks/{shop.name}?tab=failures")
-    chart = re.compile("^Failed attempts a minute, by task: shop.resize up to [1-9].*shop.charge up to [1-9]")
+    chart = re.compile(
+        "^Failed attempts per minute, by task: shop.resize up to [1-9].*shop.charge up to [1-9]"
+    )
     expect(page.get_by_role("img", name=chart)).to_be_visible()

@@ -40,9 +40,9 @@ def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, clien
 
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("This deletes 7 messages")
-    expect(dialog.get_by_role("button", name="Delete the topic")).to_be_disabled()
+    expect(dialog.get_by_role("button", name="Delete topic")).to_be_disabled()
     dialog.get_by_label("To confirm").fill(topic)
-    dialog.get_by_role("button", name="Delete the topic").click()
+    dialog.get_by_role("button", name="Delete topic").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
     assert gateway.call("GET", f"/v1/topics/{topic}").status == 404
     console.check("topics")
@@ -136,11 +136,11 @@ def test_a_message_is_sent_only_by_the_button_of_its_dialog(console, gateway):
     dialog.get_by_label("Value").fill("{total")
     dialog.get_by_label("Headers").fill("source: a: b")
     dialog.get_by_role("button", name="Send").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("not JSON")
+    expect(dialog.get_by_role("alert")).to_contain_text("not valid JSON")
     console.check("send")
     dialog.get_by_label("Value").fill('{"total": 17.50}')
     dialog.get_by_role("button", name="Send").click()
-    expect(page.get_by_text("in partition 0, at offset 0")).to_be_visible()
+    expect(page.get_by_text("to partition 0 at offset 0")).to_be_visible()
     expect(rows_of(page)).to_contain_text('{"total":17.50}')
     (sent,) = gateway.ok("GET", f"/v1/topics/{topic}/partitions/0/messages")["messages"]
     assert (sent["key"], sent["headers"]["source"]) == ("customer-7", "a: b")

@@ -80,7 +80,7 @@ function operation(method, path, about, schemas) {
       make("label", {}, make("code", { textContent: each.name }), input, make("small", { textContent: each.description || "" }))),
     body ? make("pre", { textContent: kindOf(body.schema, schemas) }) : null,
     text,
-    make("p", { textContent: `Answers ${answer[0]}${shape ? ":" : "."}` }),
+    make("p", { textContent: `Returns ${answer[0]}${shape ? ":" : "."}` }),
     shape ? make("pre", { textContent: shape }) : null,
     canTry ? button : null,
     result,

@@ -54,7 +54,7 @@ export function Dialog({ title, close, label, danger, disabled, explicit, submit
       if (!signal.aborted) close();
       report(done, result);
     } catch (failure) {
-      if (signal.aborted) toast(`Stopped${reached ? ` after ${reached}` : ""}. What was done stays done.`, "warn");
+      if (signal.aborted) toast(`Stopped${reached ? ` after ${reached}` : ""}. Completed changes were not rolled back.`, "warn");
       else setState({ error: failure, progress: reached });
     }
     refresh();

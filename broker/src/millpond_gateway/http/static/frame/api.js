@@ -59,14 +59,14 @@ export function refusalOf(answer, text) {
   } catch {
     // It is the page of a proxy.
   }
-  return new ApiError(answer.status, { message: `The gateway answered with the status ${answer.status}.` });
+  return new ApiError(answer.status, { message: `The gateway returned status ${answer.status}.` });
 }
 
 // Returns the answer's JSON, or null if it has none. Throws ApiError, or the reason of `signal`.
 export async function api(method, path, { query, body, headers, signal, seconds = CALL_SECONDS_MAX } = {}) {
   if (path.split("/").some((part) => part === "." || part === "..")) {
     // The browser would resolve it, however it is encoded, and the call would hit something else.
-    throw new ApiError(400, { code: "INVALID_REQUEST", message: 'A browser cannot ask for the name "." or "..". Use the command line.' });
+    throw new ApiError(400, { code: "INVALID_REQUEST", message: 'Browsers cannot request the name "." or "..". Use the command line.' });
   }
   let answer, text;
   try {
@@ -79,8 +79,8 @@ export async function api(method, path, { query, body, headers, signal, seconds 
     text = await answer.text();
   } catch {
     signal?.throwIfAborted();
-    const doubt = method === "GET" ? "" : " The change may or may not have been made.";
-    throw new ApiError(0, { code: "NO_CONNECTION", message: `The gateway does not answer.${doubt}` });
+    const doubt = method === "GET" ? "" : " The change may or may not have been applied.";
+    throw new ApiError(0, { code: "NO_CONNECTION", message: `The gateway is not responding.${doubt}` });
   }
   if (!answer.ok) throw refusalOf(answer, text);
   return text ? withPlainNumbers(parseExactly(text)) : null;

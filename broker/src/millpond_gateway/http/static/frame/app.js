@@ -19,10 +19,10 @@ function Sidebar({ sections, me }) {
   const section = address.use().parts[0] ?? "";
   const attention = useData(me ? "/v1/attention" : null, { limit: 1, fold: true }).data;
   const attentionBadge = attention?.total > 0 && html`
-    <span class="badge ${attention.items[0].severity === "critical" ? "bad" : "warn"}">${count(attention.total)}<span class="unseen"> to attend to</span></span>`;
+    <span class="badge ${attention.items[0].severity === "critical" ? "bad" : "warn"}">${count(attention.total)}<span class="unseen"> needing attention</span></span>`;
   return html`
     <header class="sidebar">
-      <button type="button" class="skip" onClick=${() => document.querySelector("main").focus()}>Skip to the content</button>
+      <button type="button" class="skip" onClick=${() => document.querySelector("main").focus()}>Skip to content</button>
       <a class="brand" href="#/">millpond</a>
       <nav aria-label="Sections">
         ${sections.map(([name, label]) => html`
@@ -40,7 +40,7 @@ function Sidebar({ sections, me }) {
 function View({ routes, parts }) {
   const [failure, retry] = useErrorBoundary((error) => console.error(error));
   if (failure) {
-    return html`<${Page} title="This view failed"><${Notice} tone="bad">${String(failure)} <button type="button" class="small" onClick=${retry}>Try again</button><//><//>`;
+    return html`<${Page} title="Could not display this page"><${Notice} tone="bad">${String(failure)} <button type="button" class="small" onClick=${retry}>Try again</button><//><//>`;
   }
   for (const [pattern, view] of routes) {
     const names = pattern.split("/").filter(Boolean);
@@ -48,7 +48,7 @@ function View({ routes, parts }) {
       return h(view, Object.fromEntries(names.flatMap((name, at) => (name.startsWith(":") ? [[name.slice(1), parts[at]]] : []))));
     }
   }
-  return html`<${Page} title="Not found"><${Empty}>The console has no such address.<//><//>`;
+  return html`<${Page} title="Not found"><${Empty}>This page does not exist.<//><//>`;
 }
 
 async function identify(signal) {
@@ -75,8 +75,8 @@ function App({ sections, routes }) {
         ${isLost && html`
           <div class="lost">
             <${Notice} tone="bad">
-              <span><b>The connection is lost.</b> ${error.message} ${data && `What you see is from ${exactTime(data.answeredAt)}.`}</span>
-              <button type="button" class="small" onClick=${reload}>Try now</button>
+              <span><b>Connection lost.</b> ${error.message} ${data && `Last updated ${exactTime(data.answeredAt)}.`}</span>
+              <button type="button" class="small" onClick=${reload}>Reconnect</button>
             <//>
           </div>`}
         ${data && html`<${Role} />`}

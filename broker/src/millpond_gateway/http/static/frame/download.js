@@ -68,10 +68,10 @@ export function Download(search) {
       const rows = plural(lines.length, "row");
       toast(isWhole ? `Downloaded ${rows}.` : `Only the first ${rows} were downloaded. Narrow the search.`, isWhole ? undefined : "bad");
     } catch (error) {
-      if (!signal.aborted) toast(`The download failed: ${error.message}`, "bad");
+      if (!signal.aborted) toast(`Download failed: ${error.message}`, "bad");
     }
     setFound(null);
   };
-  if (found !== null) return html`<button type="button" class="small" onClick=${() => running.current.abort()}>Stop the download (${plural(found, "row")})</button>`;
+  if (found !== null) return html`<button type="button" class="small" onClick=${() => running.current.abort()}>Stop download (${plural(found, "row")})</button>`;
   return Object.entries(FORMATS).map(([extension, format]) => html`<button type="button" class="small" onClick=${run(extension, format)}>Download ${format.label}</button>`);
 }

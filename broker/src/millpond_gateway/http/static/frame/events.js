@@ -33,7 +33,7 @@ export async function* events(path, { query, signal }) {
   } catch (error) {
     signal.throwIfAborted();
     if (error instanceof ApiError) throw error;
-    throw new ApiError(0, { code: "NO_CONNECTION", message: "The gateway does not answer." });
+    throw new ApiError(0, { code: "NO_CONNECTION", message: "The gateway is not responding." });
   } finally {
     clearTimeout(timer);
     closing.abort();

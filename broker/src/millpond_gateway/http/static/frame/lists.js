@@ -18,7 +18,7 @@ const TYPING_MS = 250;
 export const firstPages = () =>
   Object.fromEntries(Object.keys(address.get().query).filter((key) => /\.(page|after|skipped)$/.test(key)).map((key) => [key, null]));
 
-export const Incomplete = () => html`<${Notice} tone="warn">These figures may be too low: the share of a broker is missing.<//>`;
+export const Incomplete = () => html`<${Notice} tone="warn">These counts may be too low: data from a broker is missing.<//>`;
 
 function Row({ row, columns, detail }) {
   const [isOpen, setOpen] = useState(false);
@@ -178,7 +178,7 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
   const isShort = Boolean(page?.next) && page.rows.length < PAGE_ROWS;
   const searched = page && (progress ? progress(page) : isShort && page.scanned > 0 && `${count(page.scanned)} searched`);
   const given = typeof total === "function" ? page && total(page.answer) : wanted ? null : total;
-  const nothing = isShort ? "Nothing was found so far." : after ? "There are no more." : wanted ? "Nothing matches the filter." : empty;
+  const nothing = isShort ? "No results yet." : after ? "No more results." : wanted ? "Nothing matches the filter." : empty;
   return html`
     <div class="list">
       <div class="tools">${filter && html`<${Filter} name="${name}.q" label="Filter ${name}" />`}${tools}</div>
@@ -197,6 +197,6 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
         tools=${download && html`<${Download} ...${download} path=${path} query=${{ ...asked, after: null }} items=${items} />`}
         total=${given ?? (page?.answer.scanned === undefined ? page?.answer.total : null)}
         previous=${Boolean(after) && (() => turnTo(earlier.current.get(after)))} previousLabel=${after && !earlier.current.has(after) ? "First" : undefined}
-        next=${Boolean(page?.next) && !loading && next} nextLabel=${isShort && !loading ? "Search further" : undefined} />
+        next=${Boolean(page?.next) && !loading && next} nextLabel=${isShort && !loading ? "Continue search" : undefined} />
     </div>`;
 }

@@ -53,7 +53,7 @@ export const useData = (path, query, options) =>
 // Shows what `children` makes of the data, and why it is missing or old. The frame reports a lost connection.
 export function Loaded({ of: { data, error, reload }, children }) {
   const hasData = data !== undefined;
-  const lead = { 403: "Not allowed", 404: "Not found" }[error?.status] ?? (hasData ? "Not up to date" : "Not loaded");
+  const lead = { 403: "Access denied", 404: "Not found" }[error?.status] ?? (hasData ? "Refresh failed" : "Failed to load");
   return html`
     ${error && !(hasData && error.status === 0) && html`
       <${Notice} tone=${hasData || error.status === 403 ? "warn" : "bad"}>

@@ -45,14 +45,14 @@ export async function returnFromProvider() {
   if (!answer.code && !answer.error) return;
   const { provider, state, nonce, verifier, page = "" } = JSON.parse(takeStored(ATTEMPT)) ?? {};
   go(REDIRECT_URI + page, { replace: true }); // so that a reload does not send the code again
-  if (!state || answer.state !== state) throw new Error("This sign-in was not started in this tab, or is over. Sign in again.");
+  if (!state || answer.state !== state) throw new Error("This sign-in was not started in this tab, or has expired. Sign in again.");
   // One provider's code must never be sent to another (RFC 9207).
-  if (answer.iss && answer.iss !== provider.url) throw new Error(`The answer came from ${answer.iss}, and not from ${provider.name}.`);
+  if (answer.iss && answer.iss !== provider.url) throw new Error(`The response came from ${answer.iss}, not from ${provider.name}.`);
   // A provider may publish scopes that this client is not allowed to request. The least important one is last.
   if (answer.error === "invalid_scope" && provider.scopes.length > 1) return goToProvider({ ...provider, scopes: provider.scopes.slice(0, -1) });
   if (answer.error) {
     const reason = answer.error_description ? `${answer.error_description} (${answer.error})` : answer.error;
-    throw new Error(`${provider.name} refused the sign-in: ${reason}`);
+    throw new Error(`${provider.name} rejected the sign-in: ${reason}`);
   }
   const body = { issuer: provider.name, code: answer.code, verifier, nonce, redirect_uri: REDIRECT_URI };
   try {

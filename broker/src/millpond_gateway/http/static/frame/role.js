@@ -9,18 +9,18 @@ const AGE_SECONDS_MAX = 60; // as the alert MillpondStandbyBehind has it
 const SILENT_SECONDS_MAX = 30; // a mirror that works writes every few seconds
 
 const HEADINGS = {
-  standby: (other) => `This cluster is a standby${other && ` of ${other}`}, and takes no writes.`,
+  standby: (other) => `This cluster is a standby${other && ` of ${other}`} and does not accept writes.`,
   promoting: () => "This cluster is a standby that is being promoted.",
-  draining: (other) => `This cluster is being drained into ${other}, and begins no further job.`,
-  closed: (other) => `This cluster is being drained into ${other}, and takes no writes.`,
-  retired: (other) => `This cluster is retired, and takes no writes.${other && ` Its successor is ${other}.`}`,
+  draining: (other) => `This cluster is being drained into ${other} and is not starting new jobs.`,
+  closed: (other) => `This cluster is being drained into ${other} and does not accept writes.`,
+  retired: (other) => `This cluster is retired and does not accept writes.${other && ` Its successor is ${other}.`}`,
 };
 
 function sentencesOf({ age, silent, problem, gaps, copied_records, wanted_records }) {
   return [
-    age === null ? "It has no recovery point yet." : `It has everything up to ${duration(age)} ago.`,
+    age === null ? "It has no recovery point yet." : `Its recovery point is ${duration(age)} ago.`,
     wanted_records > 0 && `The mirror has copied ${count(copied_records)} of ${plural(wanted_records, "record")}.`,
-    silent > SILENT_SECONDS_MAX && `The mirror has been silent for ${duration(silent)}.`,
+    silent > SILENT_SECONDS_MAX && `The mirror has not reported for ${duration(silent)}.`,
     gaps > 0 && `It has ${plural(gaps, "gap")}: the source deleted records before they were copied.`,
     "Queues, groups and scheduled messages appear once it is promoted.",
     problem && `Problem: ${problem}`,
@@ -44,7 +44,7 @@ export function Role() {
         ${status.warning && html`<div><b>Warning:</b> ${status.warning}.</div>`}
         ${status.notes.length > 0 && html`
           <details>
-            <summary>${plural(status.notes.length, "note")} of the mirror</summary>
+            <summary>${plural(status.notes.length, "note")} from the mirror</summary>
             ${status.notes.map((note) => html`<div>${exactTime(new Date(note.at))}: ${note.text}</div>`)}
           </details>`}
       <//>

@@ -30,14 +30,14 @@ export async function signOut() {
 }
 
 export function CopyToken({ me }) {
-  const copied = "Copied. Set MILLPOND_TOKEN to it. It works until this session ends.";
+  const copied = "Copied. Set MILLPOND_TOKEN to this token. It is valid until this session ends.";
   const copy = () => navigator.clipboard.writeText(issuedToken()).then(() => toast(copied), (error) => toast(error.message, "bad"));
   const isFromProvider = issuedToken() && me?.name.includes(":"); // local names have no colon
   return isFromProvider && html`<button type="button" class="small copy-token" onClick=${copy}>Copy token for the command line</button>`;
 }
 
 export function SignIn() {
-  const [refusal, setRefusal] = useState(() => takeStored(PROBLEM) ?? (hasCredential() ? "Your credential is no longer valid." : null));
+  const [refusal, setRefusal] = useState(() => takeStored(PROBLEM) ?? (hasCredential() ? "Your credentials are no longer valid." : null));
   const offered = useData("/v1/sign-in", {}, { every: 0 });
   const providers = offered.data?.providers ?? [];
   const form = useRef();
@@ -51,7 +51,7 @@ export function SignIn() {
       refresh();
     } catch (error) {
       forgetCredential();
-      setRefusal(error.status === 401 ? "The cluster does not accept this token or password." : error.message);
+      setRefusal(error.status === 401 ? "Invalid token or password." : error.message);
     }
   }
   const choose = (provider) => goToProvider(provider).catch((error) => setRefusal(error.message));
@@ -61,11 +61,11 @@ export function SignIn() {
         <span class="brand">millpond</span>
         <${Page} title="Sign in" />
         ${refusal && html`<${Notice} tone="bad">${refusal}<//>`}
-        ${offered.error && html`<${Notice} tone="warn">The identity providers are not loaded: ${offered.error.message}<//>`}
+        ${offered.error && html`<${Notice} tone="warn">Could not load identity providers: ${offered.error.message}<//>`}
         ${providers.map((each) => html`<button type="button" class="primary" onClick=${() => choose(each)}>Sign in with ${each.name}</button>`)}
         ${providers.length > 0 && html`<small class="or">or</small>`}
         <${Field} label="Token or password" name="secret" type="password" autocomplete="current-password" required />
-        <${Field} label="User" name="user" autocomplete="username" hint="Leave it empty for a token." />
+        <${Field} label="User" name="user" autocomplete="username" hint="Leave blank when using a token." />
         <button class=${providers.length > 0 ? "" : "primary"}>Sign in</button>
       </form>
     </main>`;

@@ -78,7 +78,7 @@ export function Value({ value, label = "Value" }) {
         : html`<${Code} text=${text()} label=${label} />`}
       <div class="actions">
         ${isBinary(value) && html`<span class="quiet">${sizeOf(value)}, as Base64</span>`}
-        ${branch && html`<button type="button" class="small" onClick=${() => setRaw(!isRaw)}>${isRaw ? "As a tree" : "As text"}</button>`}
+        ${branch && html`<button type="button" class="small" onClick=${() => setRaw(!isRaw)}>${isRaw ? "Tree view" : "Text view"}</button>`}
         <${Copy} text=${text} />
       </div>
     </div>`;

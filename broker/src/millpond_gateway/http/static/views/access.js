@@ -7,8 +7,8 @@ import { State } from "./states.js";
 
 const OPERATIONS = ["view", "read", "write", "administer"].map((each) => [each, each]);
 const RULE_COLUMNS = [
-  { label: "May", cell: (rule) => html`<${Badge} tone=${{ view: "quiet", read: "quiet", write: "info", administer: "warn" }[rule.operation]}>${rule.operation}<//>` },
-  { label: "On", wide: true, cell: (rule) => html`<code>${rule.resource}</code>` },
+  { label: "Operation", cell: (rule) => html`<${Badge} tone=${{ view: "quiet", read: "quiet", write: "info", administer: "warn" }[rule.operation]}>${rule.operation}<//>` },
+  { label: "Resource", wide: true, cell: (rule) => html`<code>${rule.resource}</code>` },
 ];
 const textOf = (rule) => [rule.subject, rule.operation, rule.resource].filter(Boolean).join(" ");
 const name = (label, field) => ({ label, wide: true, cell: (row) => row[field] });
@@ -16,10 +16,10 @@ const name = (label, field) => ({ label, wide: true, cell: (row) => row[field] }
 function Own({ me }) {
   return html`
     <${Card} title="Identity"><${Facts} items=${[
-      ["Name", me.name || "anonymous"], ["Signed in by", me.kind === "anonymous" ? null : me.kind],
+      ["Name", me.name || "anonymous"], ["Authentication", me.kind === "anonymous" ? null : me.kind],
       ["Groups", me.groups.join(", ") || null], ["Roles", me.roles.join(", ") || null], ["Tenant", me.tenant || null],
     ]} /><//>
-    <${List} name="rights" rows=${me.rules} columns=${RULE_COLUMNS} rowKey=${textOf} text=${textOf} empty="No rule allows you anything." />`;
+    <${List} name="rights" rows=${me.rules} columns=${RULE_COLUMNS} rowKey=${textOf} text=${textOf} empty="You have no permissions." />`;
 }
 
 async function addRule({ subject, operation, resource }) {
@@ -29,22 +29,22 @@ async function addRule({ subject, operation, resource }) {
 }
 
 function NewRule({ close }) {
-  return html`<${Dialog} title="Add a rule" close=${close} label="Add" done="The rule is in effect." submit=${addRule}>
-    <${Field} label="Who" name="subject" required hint="A principal, role:NAME, tenant:NAME, or * for everyone." />
-    <${Field} label="May" name="operation" options=${OPERATIONS} />
-    <${Field} label="Resource" name="resource" required hint="topic:NAME, group:NAME, mqtt:FILTER or cluster. A name that ends in * is a prefix." />
+  return html`<${Dialog} title="Add a rule" close=${close} label="Add" done="Rule added." submit=${addRule}>
+    <${Field} label="Subject" name="subject" required hint="A principal, role:NAME, tenant:NAME, or * for everyone." />
+    <${Field} label="Operation" name="operation" options=${OPERATIONS} />
+    <${Field} label="Resource" name="resource" required hint="topic:NAME, group:NAME, mqtt:FILTER or cluster. A trailing * matches by prefix." />
   <//>`;
 }
 
 function Rules() {
   const allowed = useRights()("administer", "cluster");
-  const remove = (rule) => html`<${Action} label="Remove" small danger allowed=${allowed} done="The rule is removed."
+  const remove = (rule) => html`<${Action} label="Remove" small danger allowed=${allowed} done="Rule removed."
     run=${() => api("DELETE", "/v1/access/rules", { body: rule })} confirm=${{
       title: "Remove 1 rule?",
-      body: html`<p class="reason">${textOf(rule)}</p><p>Whoever needs it is refused at once, also on open connections.</p>`,
+      body: html`<p class="reason">${textOf(rule)}</p><p>Clients that rely on this rule lose access immediately, even on open connections.</p>`,
       label: "Remove 1 rule",
     }} />`;
-  const columns = [{ label: "Who", cell: (rule) => rule.subject }, ...RULE_COLUMNS, allowed && { label: "", cell: remove }].filter(Boolean);
+  const columns = [{ label: "Subject", cell: (rule) => rule.subject }, ...RULE_COLUMNS, allowed && { label: "", cell: remove }].filter(Boolean);
   return html`<${PagedList} name="rules" path="/v1/access/rules" items="rules" columns=${columns} rowKey=${textOf} empty="There are no rules."
     tools=${html`<${Action} label="Add a rule" primary allowed=${allowed} dialog=${(close) => html`<${NewRule} close=${close} />`} />`} />`;
 }
@@ -56,7 +56,7 @@ function Check() {
     event.preventDefault();
     setQuery(Object.fromEntries(new FormData(event.target)));
   };
-  return html`<${Card} title="May somebody do this?">
+  return html`<${Card} title="Check permissions">
     <form class="fields" onSubmit=${ask} key=${[principal, operation, resource].join()}>
       <${Field} label="Principal" name="principal" required initial=${principal} />
       <${Field} label="Operation" name="operation" options=${OPERATIONS} initial=${operation} />
@@ -65,7 +65,7 @@ function Check() {
     </form>
     ${principal && html`<${Loaded} of=${result}>${({ allowed, rule, reason }) => html`
       <${Notice} tone=${allowed ? "good" : "bad"}>
-        <strong>${allowed ? "Allowed" : "Refused"}:</strong> ${rule ? html`by the rule <code>${textOf(rule)}</code>` : reason}
+        <strong>${allowed ? "Allowed" : "Denied"}:</strong> ${rule ? html`by the rule <code>${textOf(rule)}</code>` : reason}
       <//>`}<//>`}
   <//>`;
 }
@@ -82,23 +82,23 @@ const Members = listOf("members", "There are no roles or tenants.", (row) => `${
   name("Role or tenant", "party"), name("Member", "principal"),
 ]);
 const Quotas = listOf("quotas", "There are no quotas.", (row) => `${row.subject} ${row.limit}`, [
-  name("Who", "subject"),
+  name("Subject", "subject"),
   { label: "Limit", cell: (row) => row.limit },
   { label: "Used", number: true, cell: (row) => `${amountOf(row, "used")} of ${amountOf(row, "maximum")}` },
-  { label: "Share", cell: (row) => html`<${Meter} value=${Math.min(1, row.used / row.maximum)} label="Used" />` },
+  { label: "Usage", cell: (row) => html`<${Meter} value=${Math.min(1, row.used / row.maximum)} label="Used" />` },
   { label: "Throttled for", number: true, cell: (row) => duration(row.throttled_seconds || null) },
 ]);
 const Tokens = listOf("tokens", "There are no tokens.", (row) => row.id, [
   name("Principal", "name"),
-  { label: "Id", cell: (row) => html`<code>${row.id}</code>` },
+  { label: "ID", cell: (row) => html`<code>${row.id}</code>` },
   { label: "State", cell: (row) => html`<${State} state=${row.state} />` },
   { label: "Created", cell: (row) => html`<${Time} at=${row.created} />` },
   { label: "Expires", cell: (row) => (row.expires === null ? "never" : html`<${Time} at=${row.expires} />`) },
 ]);
-const Users = listOf("users", "Nobody has a password.", (row) => row.name, [name("User", "name")]);
-const Issuers = listOf("issuers", "No identity provider is trusted.", (row) => row.name, [
+const Users = listOf("users", "There are no users with passwords.", (row) => row.name, [name("User", "name")]);
+const Issuers = listOf("issuers", "No identity providers are configured.", (row) => row.name, [
   { label: "Issuer", cell: (row) => row.name },
-  { label: "Provider", wide: true, cell: (row) => (row.kubernetes ? "the brokers' Kubernetes" : row.url) },
+  { label: "Provider", wide: true, cell: (row) => (row.kubernetes ? "the brokers' Kubernetes cluster" : row.url) },
   { label: "Audience", cell: (row) => row.audience },
   { label: "Name claim", cell: (row) => html`<code>${row.name_claim}</code>` },
   { label: "Groups claim", cell: (row) => (row.groups_claim ? html`<code>${row.groups_claim}</code>` : "–") },
@@ -113,7 +113,7 @@ const TABS = [
   ["tokens", "Tokens", Tokens, "administer"],
   ["users", "Users", Users, "administer"],
   ["issuers", "Issuers", Issuers, "administer"],
-  ["own", "Your rights", Own],
+  ["own", "Your permissions", Own],
   ["quotas", "Quotas", Quotas],
 ];
 
@@ -124,7 +124,7 @@ export function Access() {
   const tab = useTab(tabs[0][0]);
   const [, , Shown] = tabs.find(([id]) => id === tab) ?? tabs[0];
   return html`<${Page} title="Access"><${Loaded} of=${result}>${(me) => html`
-    ${!me.secured && html`<${Notice} tone="warn">This cluster is not secured: whoever reaches it may do everything, and neither rules nor quotas apply.<//>`}
+    ${!me.secured && html`<${Notice} tone="warn">This cluster is not secured: anyone who can connect has full access, and rules and quotas are not enforced.<//>`}
     <${Tabs} tabs=${tabs.map(([id, label]) => [id, label])} />
     <${Shown} me=${me} />
   `}<//><//>`;

@@ -27,7 +27,7 @@ function AppQueues({ app, queues }) {
     ...queueColumns(),
     queues.some((row) => may("administer", "group", row.group)) && { label: "", cell: (row) => html`<${Pause} queue=${row} small />` },
   ].filter(Boolean);
-  return html`<${List} name="queues" rows=${queues} columns=${columns} rowKey=${(row) => row.topic} text=${(row) => row.name} empty="The app has no queue yet." />`;
+  return html`<${List} name="queues" rows=${queues} columns=${columns} rowKey=${(row) => row.topic} text=${(row) => row.name} empty="The app has no queues yet." />`;
 }
 
 function RunNow({ app, task }) {
@@ -38,7 +38,7 @@ function RunNow({ app, task }) {
     go(href(["tasks", app, job.id]));
     return job;
   }
-  const done = (job) => (job.is_new ? `A job of ${task.name} is enqueued.` : `${task.name} has an unfinished job already.`);
+  const done = (job) => (job.is_new ? `Enqueued a job for ${task.name}.` : `${task.name} already has an unfinished job.`);
   return html`<${Action} label="Run now" aria-label=${`Run now: ${task.name}`} small allowed=${allowed} run=${run} done=${done} />`;
 }
 
@@ -50,8 +50,8 @@ function DeclaredTasks({ app, tasks }) {
     { label: "Parameters", wide: true, cell: (task) => html`<code>${task.parameters.map(parameter).join(", ")}</code>` },
     { label: "Queue", cell: (task) => task.queue, sort: (task) => task.queue },
     { label: "Priority", cell: (task) => task.priority },
-    { label: "Repeats", cell: (task) => (task.cron ? `${task.cron} (${task.timezone})` : task.every && `every ${duration(task.every)}`) },
-    { label: "Kept for", number: true, cell: (task) => duration(task.keep) },
+    { label: "Schedule", cell: (task) => (task.cron ? `${task.cron} (${task.timezone})` : task.every && `every ${duration(task.every)}`) },
+    { label: "Retention", number: true, cell: (task) => duration(task.keep) },
     tasks.some(isPeriodic) && { label: "", cell: (task) => isPeriodic(task) && html`<${RunNow} app=${app} task=${task} />` },
   ].filter(Boolean);
   return html`<${List} name="tasks" rows=${tasks} columns=${columns} rowKey=${(task) => task.name} text=${(task) => `${task.name} ${task.queue}`}
@@ -69,8 +69,8 @@ function Latency({ app }) {
     ...times("Run", "run_ms"),
   ];
   return html`<${Loaded} of=${useData(url`/v1/apps/${app}/latencies`, {}, { every: 6 * REFRESH_MS })}>${({ tasks, complete }) => html`
-    <${List} name="latencies" rows=${tasks} columns=${columns} rowKey=${(row) => row.task} text=${(row) => row.task} empty="No job is done yet." />
-    <small>Of ${complete ? "all" : "the newest"} jobs that are done and still kept. A job waits from being due until it begins.</small>
+    <${List} name="latencies" rows=${tasks} columns=${columns} rowKey=${(row) => row.task} text=${(row) => row.task} empty="No completed jobs yet." />
+    <small>Based on ${complete ? "all" : "the most recent"} completed jobs still retained. Wait time is measured from when a job is due until it starts.</small>
   `}<//>`;
 }
 
@@ -91,9 +91,9 @@ export function App({ app }) {
   const queues = result.data?.queues ?? [];
   const sum = (field) => queues.reduce((total, queue) => total + queue[field], 0);
   const badges = html`
-    ${queues.some((queue) => queue.paused) && html`<${Badge} tone="warn">a queue is paused<//>`}
-    ${queues.some(isAtDepth) && html`<${Badge} tone="bad">a queue is full<//>`}
-    ${queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">jobs wait without a worker<//>`}`;
+    ${queues.some((queue) => queue.paused) && html`<${Badge} tone="warn">queue paused<//>`}
+    ${queues.some(isAtDepth) && html`<${Badge} tone="bad">queue full<//>`}
+    ${queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">no workers for queued jobs<//>`}`;
   return html`<${Page} title=${app} trail=${[["Tasks", href(["tasks"])]]} badges=${badges}>
     <${Loaded} of=${result}>${({ tasks, complete }) => html`
       ${!complete && html`<${Incomplete} />`}

@@ -34,13 +34,13 @@ function FindJob() {
   }
   return html`
     <form class="fields search" role="search" onSubmit=${onSubmit}>
-      <${Field} label="Find a job in any app" name="id" placeholder="the job's id" required pattern=".*\\S.*" />
+      <${Field} label="Find a job in any app" name="id" placeholder="Job ID" required pattern=".*\\S.*" />
       <button>Find</button>
     </form>
     ${found && html`<${Notice} tone=${found.unasked.length ? "warn" : "info"}>
       ${found.apps.length
-        ? html`Several apps have this job:${found.apps.map((app) => html` <a href=${href(["tasks", app, found.id])}>${app}</a>`)}.`
-        : `No job ${found.id} was found. A job that has ended is kept only for a time.`}
+        ? html`Found in multiple apps:${found.apps.map((app) => html` <a href=${href(["tasks", app, found.id])}>${app}</a>`)}.`
+        : `Job ${found.id} was not found. Finished jobs are retained for a limited time.`}
       ${found.unasked.length > 0 && ` Not searched: ${found.unasked.join("; ")}`}
     <//>`}`;
 }

@@ -32,7 +32,7 @@ export function Brokers() {
         const running = brokers.filter((broker) => broker.state === "running").length;
         const controller = brokers.find((broker) => broker.controller);
         return html`
-          ${!current && html`<${Notice} tone="bad">No controller can be reached. These are the last known states.<//>`}
+          ${!current && html`<${Notice} tone="bad">No controller is reachable. Showing the last known state.<//>`}
           ${brokers.flatMap((broker) => problemsOf(broker).map((text) => html`<${Notice} tone="warn"><b>Broker ${broker.id}:</b> ${text}<//>`))}
           <${Stats} items=${[
             { label: "Running", value: `${running} of ${brokers.length}`, tone: running < brokers.length ? "bad" : "" },

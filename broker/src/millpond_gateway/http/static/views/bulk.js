@@ -4,9 +4,9 @@
 import { Action, count, html, plural, steps } from "../frame/index.js";
 
 const WORDS = {
-  retry: { verb: "Retry", past: "retried", effect: "Workers get them again, with a new round of attempts." },
-  cancel: { verb: "Cancel", past: "cancelled", effect: "Those that have not begun never will, and running ones are told to stop." },
-  purge: { verb: "Purge", past: "purged", effect: "No worker of the queue gets them again. This cannot be undone." },
+  retry: { verb: "Retry", past: "retried", effect: "They will be redelivered with a new set of attempts." },
+  cancel: { verb: "Cancel", past: "cancelled", effect: "Pending jobs will not start, and running jobs will be asked to stop." },
+  purge: { verb: "Purge", past: "purged", effect: "They will no longer be delivered to this queue's workers. This cannot be undone." },
 };
 
 // It keeps `query` up to date, so a change that is sent again after an error gets only what is left.
@@ -32,7 +32,7 @@ export function Bulk({ path, filter, action, noun, which, label, ...button }) {
     agreed = { ...filter, action, limit: total, counted: counting.counted };
     return {
       title: `${verb} ${plural(total, noun)}?`,
-      body: html`${which && html`<p class="reason">${which}</p>`}<p>${total ? effect : "Nothing matches any more."}</p>`,
+      body: html`${which && html`<p class="reason">${which}</p>`}<p>${total ? effect : "Nothing matches anymore."}</p>`,
       label: `${verb} ${plural(total, noun)}`,
       disabled: total === 0,
     };

@@ -22,7 +22,7 @@ async function load(path, query, stepsMax, signal, show) {
   return found;
 }
 
-const titleOf = (row) => row.exception || row.message || "No reason was given";
+const titleOf = (row) => row.exception || row.message || "No reason given";
 
 function Cause({ row, link }) {
   return html`<div class="cause">
@@ -54,10 +54,10 @@ export function Failures({ path, filter, noun, allowed, oneHref, allHref, hasTas
   ].filter(Boolean);
   return html`<${Loaded} of=${result}>${({ rows, isWhole, isCut }) => html`
     ${!isWhole && html`<${Notice} tone="info">
-      These are the newest ${plural(rows.reduce((sum, row) => sum + row.count, 0), noun)}.${" "}
-      ${isCut ? html`<button type="button" class="small" onClick=${() => setStepsMax(Infinity)}>Count all</button>` : "Counting goes on."}
+      Showing the latest ${plural(rows.reduce((sum, row) => sum + row.count, 0), noun)}.${" "}
+      ${isCut ? html`<button type="button" class="small" onClick=${() => setStepsMax(Infinity)}>Count all</button>` : "Still counting…"}
     <//>`}
     <${List} name="failures" rows=${rows} columns=${columns} rowKey=${(row) => row.failure}
-      text=${(row) => [row.exception, row.message, row.place, row.task].join(" ")} empty="Nothing has failed for good." />
+      text=${(row) => [row.exception, row.message, row.place, row.task].join(" ")} empty="No permanent failures." />
   `}<//>`;
 }

@@ -25,7 +25,7 @@ function Partitions({ found }) {
     numeric("Lag in time", "lag_seconds", (seconds) => duration(seconds || null)),
   ];
   return html`<${List} name="partitions" rows=${rows} columns=${columns} rowKey=${nameOf}
-    text=${(row) => `${nameOf(row)} ${row.member?.client_id ?? ""}`} empty="The group has not read any partition." />`;
+    text=${(row) => `${nameOf(row)} ${row.member?.client_id ?? ""}`} empty="The group has not consumed any partitions." />`;
 }
 
 function Members({ found }) {
@@ -53,12 +53,12 @@ function Actions({ found }) {
   const confirm = {
     title: "Delete this group?",
     body: html`<p class="reason">${group}</p>
-      <p>Its offsets in ${plural(offsets.length, "partition")} are forgotten, and a later member starts anew. The messages stay.</p>`,
-    label: "Delete the group",
+      <p>Its offsets for ${plural(offsets.length, "partition")} will be deleted, so new members will start without committed offsets. Messages are not deleted.</p>`,
+    label: "Delete group",
   };
   return html`
     <${Action} label="Reset offsets" allowed=${allowed && offsets.length > 0} dialog=${(close) => html`<${Reset} found=${found} close=${close} />`} />
-    <${Action} label="Delete" danger allowed=${allowed && members.length === 0} confirm=${confirm} run=${remove} done="The group is deleted." />`;
+    <${Action} label="Delete" danger allowed=${allowed && members.length === 0} confirm=${confirm} run=${remove} done="Group deleted." />`;
 }
 
 function Details({ found }) {
@@ -66,13 +66,13 @@ function Details({ found }) {
   const { offsets, members } = found;
   const held = offsets.find((each) => each.held_up);
   return html`
-    ${members.some((member) => member.stuck) && html`<${Notice} tone="bad">A member has committed nothing for a minute, while its lag grows.<//>`}
+    ${members.some((member) => member.stuck) && html`<${Notice} tone="bad">A member has not committed for a minute, and its lag is growing.<//>`}
     ${held && html`<${Notice} tone="warn">
-      The open transaction ${held.held_up.transactional_id} keeps the group from reading ${nameOf(held)} beyond offset ${count(held.held_up.offset)}.
+      The open transaction ${held.held_up.transactional_id} is blocking the group from reading ${nameOf(held)} beyond offset ${count(held.held_up.offset)}.
     <//>`}
     <${Stats} items=${[
       { label: "Lag in records", value: count(lagOf(offsets)), note: "not yet committed" },
-      { label: "Lag in time", value: duration(offsets.reduce((most, each) => Math.max(most, each.lag_seconds ?? 0), 0) || null), note: "age of the oldest" },
+      { label: "Lag in time", value: duration(offsets.reduce((most, each) => Math.max(most, each.lag_seconds ?? 0), 0) || null), note: "oldest record's age" },
       { label: "Members", value: count(members.length), note: `for ${plural(offsets.length, "partition")}` },
     ]} />
     <${History} group=${found.group} charts=${["lag"]} />

@@ -9,20 +9,20 @@ const milliseconds = (ms) => duration(ms === null || ms === undefined ? null : m
 
 // For each chart its title, its format, and the name, label and tone of each series.
 const CHARTS = {
-  rates: ["Messages a second", compact, [["records_in", "Written"], ["settled", "Settled"], ["failed", "Failed", "bad"]]],
+  rates: ["Messages per second", compact, [["records_in", "Written"], ["settled", "Settled"], ["failed", "Failed", "bad"]]],
   behind: ["Backlog", compact, [["backlog", "Queues"], ["lag", "Groups"], ["dead", "Failed", "bad"]]],
-  write: ["Time to write", milliseconds, [["write_p50_ms", "Median"], ["write_p99_ms", "p99"]]],
-  wait: ["Wait for a worker", milliseconds, [["wait_p50_ms", "Median"], ["wait_p99_ms", "p99"]]],
-  traffic: ["Messages a second", compact, [["records_in", "Written"]]],
-  bytes: ["Bytes a second", bytes, [["bytes_in", "In"], ["bytes_out", "Out"]]],
-  work: ["Messages a second", compact, [["settled", "Settled"], ["failed", "Failed", "bad"]]],
+  write: ["Write latency", milliseconds, [["write_p50_ms", "Median"], ["write_p99_ms", "p99"]]],
+  wait: ["Queue wait time", milliseconds, [["wait_p50_ms", "Median"], ["wait_p99_ms", "p99"]]],
+  traffic: ["Messages per second", compact, [["records_in", "Written"]]],
+  bytes: ["Bytes per second", bytes, [["bytes_in", "In"], ["bytes_out", "Out"]]],
+  work: ["Messages per second", compact, [["settled", "Settled"], ["failed", "Failed", "bad"]]],
   backlog: ["Backlog", compact, [["backlog", "Unsettled"], ["dead", "Dead", "bad"]]],
   lag: ["Lag", compact, [["lag", "Records"]]],
 };
 const TASK_TONES = ["bad", "fourth", "warn", "second"];
 const POINTS_MIN = 5;
-const INCOMPLETE = "The charts lack the share of a broker that does not answer, or runs an earlier version.";
-const DASHED = "Dashed lines are partial: they lack a share, such as that of a broker that is down or has restarted since.";
+const INCOMPLETE = "The charts are missing data from a broker that is not responding or runs an older version.";
+const DASHED = "Dashed lines indicate partial data, for example because a broker is down or has restarted.";
 
 // The failed attempts a minute of the tasks that have the most, and of all others together.
 function failureLines(failures, hasApps) {
@@ -47,7 +47,7 @@ export function History({ topic, group, charts = [], hasFailures }) {
       return html`
         ${lacks && html`<${Notice} tone=${complete ? "info" : "warn"}>${lacks}<//>`}
         ${byTask.length > 0 && html`
-          <${Chart} title="Failed attempts a minute, by task" times=${seconds} partial=${partial.slice(first)}
+          <${Chart} title="Failed attempts per minute, by task" times=${seconds} partial=${partial.slice(first)}
             series=${byTask.map((line) => ({ ...line, values: line.values.slice(first) }))} />`}
         ${charts.length > 0 && html`<div class="charts">
           ${charts.map((name) => CHARTS[name]).map(([title, format, lines]) => html`

@@ -22,7 +22,7 @@ function Attempt({ error, isOpen }) {
       <span class="quiet">Attempt ${error.attempt}, <${Time} at=${error.at} />${error.worker && `, on ${error.worker}`}</span>
     </summary>
     <${Code} text=${error.traceback || summaryOf(error)} label=${`Traceback of attempt ${error.attempt}`} />
-    ${error.log && html`<p class="quiet">Its last log lines</p><${Code} text=${error.log} label=${`Log of attempt ${error.attempt}`} />`}
+    ${error.log && html`<p class="quiet">Last log lines</p><${Code} text=${error.log} label=${`Log of attempt ${error.attempt}`} />`}
   </details>`;
 }
 
@@ -31,21 +31,21 @@ function unreadOf(job) {
   const channels = Object.entries(job.unread_channels);
   if (channels.length === 0) return count(job.unread_messages);
   return html`${channels.slice(0, CHANNELS_MAX).map(([name, unread]) => html`<div>${count(unread)} on <bdi>${name}</bdi></div>`)}
-    ${channels.length > CHANNELS_MAX && html`<div class="quiet">${count(job.unread_messages)} in all</div>`}`;
+    ${channels.length > CHANNELS_MAX && html`<div class="quiet">${count(job.unread_messages)} total</div>`}`;
 }
 
 function factsOf(app, job) {
   const { progress } = job;
   const jobs = (filter) => href(["tasks", app], { tab: "jobs", ...filter });
   return [
-    ["Id", html`<code>${job.id}</code>`],
+    ["ID", html`<code>${job.id}</code>`],
     ["Task", html`<a href=${jobs({ task: job.task })}>${job.task}</a>`],
     ["Queue", html`<a href=${jobs({ queue: job.queue })}>${job.queue}</a>`],
     ["Priority", job.priority],
     ["Attempts", count(job.attempts)],
     ["Unread messages", job.unread_messages > 0 && unreadOf(job)],
     ["Progress", progress && html`${progressOf(progress)} ${progress.of > 0 && html`<${Meter} value=${progress.done / progress.of} label="Progress" />`}`],
-    ["Last attempt took", job.started_at && job.finished_at && lengthOf(barsOfJob(job).at(-1))],
+    ["Last attempt duration", job.started_at && job.finished_at && lengthOf(barsOfJob(job).at(-1))],
     ["Worker", job.worker || null],
     ["Continued by", job.batch && html`<a href=${href(["tasks", app, job.batch])}>${job.batch}</a>`],
   ];
@@ -53,21 +53,21 @@ function factsOf(app, job) {
 
 // For what a job waits for: the tone of the sentence, and the tab of its app that helps.
 const WAITS = {
-  worker: ["bad", "workers", "See the workers"],
-  release: ["bad", "tasks", "See the tasks that workers know"],
-  resume: ["warn", "queues", "See the queues"],
-  queue: ["warn", "queues", "See the queues"],
-  turn: ["info", "workers", "See the workers"],
+  worker: ["bad", "workers", "View workers"],
+  release: ["bad", "tasks", "View registered tasks"],
+  resume: ["warn", "queues", "View queues"],
+  queue: ["warn", "queues", "View queues"],
+  turn: ["info", "workers", "View workers"],
 };
 
 function Why({ app, job }) {
   const [tone, tab, label] = WAITS[job.waits_for] ?? ["info"];
-  return html`<${Notice} tone=${tone}><p><b>Why it waits:</b> ${job.why} ${tab && html`<a href=${href(["tasks", app], { tab })}>${label}</a>`}</p><//>`;
+  return html`<${Notice} tone=${tone}><p><b>Why it is waiting:</b> ${job.why} ${tab && html`<a href=${href(["tasks", app], { tab })}>${label}</a>`}</p><//>`;
 }
 
 function RunningStep({ job }) {
   const step = job.steps.find((each) => each.name === job.step);
-  return html`<${Notice} tone="info"><p><b>Where it is:</b> In its step '<bdi>${job.step}</bdi>'${step && html`, which began <${Time} at=${step.started_at} />`}.</p><//>`;
+  return html`<${Notice} tone="info"><p><b>Current step:</b> '<bdi>${job.step}</bdi>'${step && html`, started <${Time} at=${step.started_at} />`}.</p><//>`;
 }
 
 function Children({ app, job }) {
@@ -75,12 +75,12 @@ function Children({ app, job }) {
     { label: "Child", cell: (child) => html`<a href=${href(["tasks", app, child.id])}>${child.task ?? child.id}</a>` },
     { label: "Called in", cell: (child) => child.called_in },
     { label: "State", cell: (child) => child.state && html`<${State} state=${stateOf({ ...child, is_waiting: child.step !== null })} />` },
-    { label: "Why", wide: true, cell: (child) => child.why },
+    { label: "Reason", wide: true, cell: (child) => child.why },
   ];
   const isPart = job.children.length < job.unfinished_children;
-  const title = isPart ? `The first ${job.children.length} of ${count(job.unfinished_children)} children that it waits for` : "Children that it waits for";
+  const title = isPart ? `First ${job.children.length} of ${count(job.unfinished_children)} unfinished child jobs` : "Unfinished child jobs";
   return html`<${Card} title=${title}>
-    <${Table} label="Children that it waits for" columns=${columns} rows=${job.children} rowKey=${(child) => child.id} />
+    <${Table} label="Unfinished child jobs" columns=${columns} rows=${job.children} rowKey=${(child) => child.id} />
   <//>`;
 }
 
@@ -91,7 +91,7 @@ function Timeline({ job }) {
   const events = [...job.timeline.slice(-EVENTS_MAX), ...present].sort((one, other) => one.at - other.at);
   // Not the time since the event before, which would be taken for the time that a step took.
   const age = (at) => at > job.enqueued_at && `${duration((at - job.enqueued_at) / 1000)} since it was enqueued`;
-  return html`<ol class="timeline" aria-label="Time line">${events.map(({ at, what }) => html`
+  return html`<ol class="timeline" aria-label="Timeline">${events.map(({ at, what }) => html`
     <li class=${at > now && !job.finished_at ? "planned" : null}>${exactly(at)} <span>${capitalized(what)} <span class="quiet">${age(at)}</span></span></li>`)}
   </ol>`;
 }
@@ -100,7 +100,7 @@ function Message({ app, job }) {
   const [isOpen, setOpen] = useState(false);
   const result = useData(isOpen ? url`/v1/apps/${app}/jobs/${job.id}/message` : null);
   return html`<details class="more" onToggle=${(event) => setOpen(event.target.open)}>
-    <summary>Its message and trace</summary>
+    <summary>Message and trace</summary>
     ${isOpen && html`<${Loaded} of=${result}>${(found) => (found?.id ? html`<${Trace} id=${found.id} />` : html`<p class="quiet">The job has no message in its queue.</p>`)}<//>`}
   </details>`;
 }
@@ -112,14 +112,14 @@ function Details({ app, job }) {
     ${job.state === "running" && job.step !== null && html`<${RunningStep} job=${job} />`}
     ${job.children.length > 0 && html`<${Children} app=${app} job=${job} />`}
     ${job.errors.length > 0 && html`<${Card} title=${job.state === "failed" ? "Why it failed" : "Failed attempts"}
-      actions=${job.state === "failed" && html`<a href=${alike}>Show all like it</a>`}>
+      actions=${job.state === "failed" && html`<a href=${alike}>Show all similar</a>`}>
       ${job.errors.toReversed().map((error, at) => html`<${Attempt} key=${`${error.attempt} ${error.at}`} error=${error} isOpen=${at === 0 && job.state !== "done"} />`)}
     <//>`}
     <${Output} key=${`output ${job.id}`} app=${app} job=${job} />
     ${(job.steps.length > 0 || job.attempts > 0) && html`<${Run} key=${job.id} app=${app} job=${job} />`}
     ${job.steps.length > 0 && html`<${Steps} app=${app} job=${job} />`}
     <div class="columns">
-      <${Card} title="Time line"><${Timeline} job=${job} /><//>
+      <${Card} title="Timeline"><${Timeline} job=${job} /><//>
       <${Card} title="Arguments"><${Value} value=${job.arguments} label="Arguments" /><//>
       ${job.state === "done" && html`<${Card} title="Result"><${Value} value=${job.result} label="Result" /><//>`}
       <${Card} title="Details"><${Facts} items=${factsOf(app, job)} /><//>
@@ -133,7 +133,7 @@ export function Job({ app, id }) {
   const job = result.data;
   const actions = job && html`
     ${job.state === "failed" && job.failure && html`<${Bulk} path=${url`/v1/apps/${app}`} filter=${{ state: "failed", failure: job.failure }}
-      action="retry" noun="job" label="Retry all like it" which=${[job.errors.at(-1)?.type, job.place].filter(Boolean).join(" at ")}
+      action="retry" noun="job" label="Retry all similar" which=${[job.errors.at(-1)?.type, job.place].filter(Boolean).join(" at ")}
       allowed=${mayChange(job.queue)} primary />`}
     <${SendMessage} app=${app} job=${job} />
     <${JobActions} app=${app} job=${job} />`;

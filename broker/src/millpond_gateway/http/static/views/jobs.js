@@ -37,10 +37,10 @@ export function useMayChange(app) {
 
 function Cancel({ app, job, close }) {
   const send = ({ force }) => api("POST", url`/v1/apps/${app}/jobs/${job.id}/cancel`, { query: { force: force && true } });
-  const done = ({ state }) => (ACTIONS[state].includes("cancel") ? "The job is cancelled once it has stopped, or has undone its steps." : `The job is ${state}.`);
+  const done = ({ state }) => (ACTIONS[state].includes("cancel") ? "The job will be cancelled once it has stopped or has undone its steps." : `The job is ${state}.`);
   return html`<${Dialog} title="Cancel 1 job?" label="Cancel 1 job" close=${close} danger explicit submit=${send} done=${done}>
-    <div class="question"><p class="reason">${job.task} ${job.id}</p><p>If it has not begun, it never will. If it is running, it is told to stop.</p></div>
-    <${Field} type="checkbox" name="force" label="Force" hint="A job with graceful_cancel then ends without undoing its steps." />
+    <div class="question"><p class="reason">${job.task} ${job.id}</p><p>A pending job will not start. A running job will be asked to stop.</p></div>
+    <${Field} type="checkbox" name="force" label="Force" hint="Terminates a job that uses graceful_cancel without undoing its steps." />
   <//>`;
 }
 
@@ -72,7 +72,7 @@ function States({ app, state, waiting, filter }) {
 function outcomeOf(job) {
   if (job.state === "done") return html`<${Preview} value=${job.result} />`;
   if (job.state === "running" && job.progress) return progressOf(job.progress);
-  if (job.is_waiting) return job.step === null ? "For its batch" : html`In its step <bdi>${job.step}</bdi>`;
+  if (job.is_waiting) return job.step === null ? "Waiting for batch" : html`In step <bdi>${job.step}</bdi>`;
   const error = job.errors.at(-1);
   return error && html`<${Preview} value=${`${error.type}: ${error.message}`} />`;
 }
@@ -87,14 +87,14 @@ export function Jobs({ app, tasks, queues }) {
   const kind = { true: "waiting", false: "delayed" }[waiting] ?? state;
   const { task, queue, failure, field, "jobs.q": text } = query;
   const [path, chosen] = [url`/v1/apps/${app}`, { state, waiting, task, queue, failure, field }];
-  const which = [task && `of the task ${task}`, queue && `in the queue ${queue}`, failure && "with this failure", field && `with the argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
+  const which = [task && `for task ${task}`, queue && `in queue ${queue}`, failure && "with this failure", field && `with argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
   const columns = [
     { label: "Job", cell: (job) => html`<div class="cause"><a class="short" href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
     { label: "State", cell: (job) => html`<${State} state=${stateOf(job)} />` },
     { label: "Arguments", wide: true, cell: (job) => html`<${Preview} value=${job.arguments} />` },
     { label: "Outcome", wide: true, cell: outcomeOf },
     { label: "Attempts", number: true, cell: (job) => count(job.attempts) },
-    { label: "When", cell: (job) => html`<${Time} at=${job.finished_at ?? job.due_at ?? job.enqueued_at} />` },
+    { label: "Time", cell: (job) => html`<${Time} at=${job.finished_at ?? job.due_at ?? job.enqueued_at} />` },
     allowed && state !== "done" && { label: "", cell: (job) => html`<${JobActions} app=${app} job=${job} small />` },
   ].filter(Boolean);
   const options = (all, names, wanted) => [["", all], ...[...new Set([...names, wanted].filter(Boolean))].map((name) => [name, name])];
@@ -106,7 +106,7 @@ export function Jobs({ app, tasks, queues }) {
       allowed=${allowed} label=${`${capitalized(action)} ${which.length ? "matching" : "all"}`} which=${[`All ${kind} jobs`, ...which].join(" ") + "."} />`)}`;
   return html`
     <${States} app=${app} state=${state} waiting=${waiting} filter=${{ task, queue }} />
-    ${failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["tasks", app], { tab: "jobs", state, waiting })}>Show all</a><//>`}
+    ${failure && html`<${Notice} tone="info">Filtered to one failure type. <a href=${href(["tasks", app], { tab: "jobs", state, waiting })}>Show all</a><//>`}
     <${PagedList} name="jobs" path=${`${path}/search`} query=${chosen} items="jobs" filter="text" columns=${columns} download=${{ file: `${app}-jobs`, fields: FIELDS }}
-      rowKey=${(job) => job.id} tools=${tools} empty=${state ? `No job is ${kind}.` : "There are no jobs."} />`;
+      rowKey=${(job) => job.id} tools=${tools} empty=${state ? `No ${kind} jobs.` : "There are no jobs."} />`;
 }

@@ -39,7 +39,7 @@ function detail(message) {
       <${Value} value=${shownValue(message)} />
       ${key !== null && html`<h2 class="label">Key</h2><div>${code(key)}</div>`}
       ${pairs.length > 0 && html`<h2 class="label">Headers</h2><${Facts} items=${pairs.map(([name, value]) => [name, code(value)])} />`}
-      <div><a href=${href(["topics", topic], { from: "offset", partition, offset })}>Read on from this message</a></div>
+      <div><a href=${href(["topics", topic], { from: "offset", partition, offset })}>Browse from this message</a></div>
     </div>`;
 }
 
@@ -75,7 +75,7 @@ function Search({ topic }) {
       <${Field} label="Header" type="search" placeholder="name=value" ...${field("header")} />
       <${Field} label="Partition" options=${[["", "All"], ...topic.partitions.map(({ partition }) => [String(partition), partition])]} ...${field("partition")} />
       ${!query.live && html`
-        <${Field} label="From" options=${[["newest", "Newest"], ["oldest", "Oldest"], ["time", "A time"], ["offset", "An offset"]]} ...${field("from")} />
+        <${Field} label="From" options=${[["newest", "Newest"], ["oldest", "Oldest"], ["time", "Timestamp"], ["offset", "Offset"]]} ...${field("from")} />
         ${fields.from === "time" && html`<${Field} label="Time" type="datetime-local" step="1" required ...${field("time")} />`}
         ${fields.from === "offset" && html`<${Field} label="Offset" type="number" min="0" required ...${field("offset")} />`}`}
       <button>Search</button>
@@ -98,11 +98,11 @@ function Live({ path, filters }) {
   }
   return html`
     <${Loaded} of=${useLoad(poll, dependencies, { every: LIVE_PAUSE_MS })}>${({ rows, hasSkipped }) => html`
-      ${hasSkipped && html`<${Notice}>More arrives than can be shown, so some messages are left out. A filter helps.<//>`}
+      ${hasSkipped && html`<${Notice}>Messages are arriving too fast to display, so some are skipped. Try a filter.<//>`}
       ${rows.length
         ? html`<${Table} label="messages" rows=${rows} columns=${COLUMNS} rowKey=${keyOf} detail=${detail} />`
         : html`<${Empty}>Waiting for messages…<//>`}
-      <small>New messages appear at the top. The newest ${LIVE_ROWS} stay.</small>`}
+      <small>New messages appear at the top. Only the latest ${LIVE_ROWS} are shown.</small>`}
     <//>`;
 }
 
@@ -121,6 +121,6 @@ export function Messages({ topic }) {
         : html`
           <${PagedList} name="messages" path=${path} query=${{ ...filters, ...start }} items="messages" filter=${null} every=${0} progress=${progress}
             download=${{ file: topic.name, fields: messageFields((row) => row) }}
-            columns=${COLUMNS} rowKey=${keyOf} detail=${detail} empty=${isSearch ? "No message matches." : "There are no messages here."} />`}
+            columns=${COLUMNS} rowKey=${keyOf} detail=${detail} empty=${isSearch ? "No matching messages." : "No messages."} />`}
     </section>`;
 }

@@ -113,9 +113,9 @@ export function Output({ app, job }) {
   const isUnreadable = error && !mayPass(error) && error.status !== 404; // the page reports the other errors
   if (cursor === undefined && !isUnreadable) return null;
   return html`<${Card} title="Output">
-    ${error && html`<${Notice} tone="warn"><span><b>Not up to date:</b> ${error.message}</span><//>`}
-    ${restarts > 0 && html`<p class="quiet">${plural(restarts, "restart")}: what was emitted by code that ran again is withdrawn.</p>`}
-    ${cutParts.size > 0 && html`<p class="quiet">The page keeps only the last ${count(CHARACTERS_MAX)} characters. <code>millpond tasks show --follow</code> prints all.</p>`}
+    ${error && html`<${Notice} tone="warn"><span><b>Refresh failed:</b> ${error.message}</span><//>`}
+    ${restarts > 0 && html`<p class="quiet">${plural(restarts, "restart")}: earlier output from re-executed code was discarded.</p>`}
+    ${cutParts.size > 0 && html`<p class="quiet">Showing only the last ${count(CHARACTERS_MAX)} characters. <code>millpond tasks show --follow</code> prints the full output.</p>`}
     ${text && html`<${GrowingText} text=${text} />`}
   <//>`;
 }

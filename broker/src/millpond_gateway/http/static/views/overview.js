@@ -34,13 +34,13 @@ const Findings = ({ items }) => html`
       </div></li>`)}
   </ul>`;
 
-const headingOf = (kind, { length }) => kind === "broker_down" ? `${plural(length, "warning follows", "warnings follow")} from this` : `All ${count(length)}`;
+const headingOf = (kind, { length }) => kind === "broker_down" ? `${plural(length, "warning", "warnings")} caused by this` : `All ${count(length)}`;
 const Effects = ({ item: { kind, effects } }) => effects.length > 0 && html`
   <details class="more"><summary>${headingOf(kind, effects)}</summary><${Findings} items=${effects} /></details>`;
 
 const ATTENTION = [
   { label: "Severity", cell: (item) => html`<${Severity} item=${item} />` },
-  { label: "What", cell: (item) => html`<${Text} item=${item} /><${Effects} item=${item} />` },
+  { label: "Problem", cell: (item) => html`<${Text} item=${item} /><${Effects} item=${item} />` },
   { label: "Cause", wide: true, cell: (item) => item.cause },
 ];
 
@@ -84,7 +84,7 @@ const GROUPS = [
   { label: "Group", wide: true, cell: ({ group }) => html`<a href=${href(["groups", group])}>${group}</a>` },
   { label: "Members", number: true, cell: (group) => count(group.members) },
   { label: "Lag", number: true, cell: lagOf },
-  { label: "Behind", number: true, cell: (group) => duration(group.lag_seconds) },
+  { label: "Lag in time", number: true, cell: (group) => duration(group.lag_seconds) },
 ];
 
 function FirstRows({ title, name, section = name, query, columns, isOptional }) {

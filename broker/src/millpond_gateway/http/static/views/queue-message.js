@@ -21,7 +21,7 @@ function Actions({ topic, group, found }) {
   const allowed = useRights()("administer", "group", group) && state === "dead";
   return html`
     <${Bulk} path=${url`/v1/queues/${topic}`} filter=${{ group, state, failure }} action="retry" noun="dead letter" which=${reason}
-      label="Retry all like it" allowed=${allowed} primary />
+      label="Retry all similar" allowed=${allowed} primary />
     <${MessageActions} topic=${topic} filter=${{ group, state, id: found.ref }} which=${found.id} />`;
 }
 
@@ -34,7 +34,7 @@ function Details({ found }) {
       <${Card} title="Value"><${Value} value=${valueOf(message)} /><//>
       <${Card} title="Details"><${Facts} items=${[
         ["Key", message.key === null ? null : html`<${Preview} value=${message.key} />`],
-        [found.state === "dead" ? "Died" : "Written", html`<${Time} at=${message.timestamp} exact />`],
+        [found.state === "dead" ? "Dead-lettered" : "Written", html`<${Time} at=${message.timestamp} exact />`],
         ["Failed attempts", count(found.attempts)],
         ["Next attempt", found.due && html`<${Time} at=${found.due} />`],
         ["Worker", found.worker || null],

@@ -12,10 +12,10 @@ import { Reruns } from "./reruns.js";
 import { Workers } from "./workers.js";
 
 const STATES = {
-  ready: { label: "Ready", note: "wait for a worker", empty: "No message is ready." },
-  leased: { label: "Leased", note: "are with workers", empty: "No worker holds a message." },
-  waiting: { label: "Waiting", note: "wait for a retry", empty: "No message waits for a retry." },
-  dead: { label: "Dead", note: "have failed for good", empty: "There are no dead letters." },
+  ready: { label: "Ready", note: "awaiting a worker", empty: "No ready messages." },
+  leased: { label: "Leased", note: "held by workers", empty: "No leased messages." },
+  waiting: { label: "Waiting", note: "awaiting retry", empty: "No messages awaiting retry." },
+  dead: { label: "Dead", note: "failed permanently", empty: "There are no dead letters." },
 };
 
 const FIELDS = [
@@ -46,7 +46,7 @@ function Messages({ topic, group, state, total }) {
   const hasFailed = state === "dead" || state === "waiting";
   const columns = [
     { label: "Message", cell: (row) => html`<a class="short" href=${href(["queues", topic, group, row.ref])}>${row.id}</a>` },
-    { label: state === "dead" ? "Died" : "Written", cell: (row) => html`<${Time} at=${row.message.timestamp} />` },
+    { label: state === "dead" ? "Dead-lettered" : "Written", cell: (row) => html`<${Time} at=${row.message.timestamp} />` },
     { label: "Value", wide: true, cell: (row) => html`<${Preview} value=${valueOf(row.message)} />` },
     hasFailed && { label: "Reason", wide: true, cell: (row) => html`<${Preview} value=${row.reason} />` },
     hasFailed && { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
@@ -59,7 +59,7 @@ function Messages({ topic, group, state, total }) {
     <${Filter} name="field" type="text" label="JSON field" placeholder="JSON field: user.id=7" />
     <${MessageActions} topic=${topic} filter=${{ ...chosen, text }} suffix=${isFiltered ? " matching" : " all"} which=${which && `Only those ${which}.`} />`;
   return html`
-    ${query.failure && html`<${Notice} tone="info">The list has only one kind of failure. <a href=${href(["queues", topic, group], { tab: state })}>Show all</a><//>`}
+    ${query.failure && html`<${Notice} tone="info">Filtered to one failure type. <a href=${href(["queues", topic, group], { tab: state })}>Show all</a><//>`}
     <${PagedList} name="messages" path=${url`/v1/queues/${topic}/search`} query=${chosen} items="messages" filter="text"
       download=${total > 0 && { file: `${topic}-${state}`, fields: FIELDS }}
       total=${isFiltered ? undefined : total} columns=${columns} rowKey=${(row) => row.ref} tools=${tools} empty=${STATES[state].empty} />`;
@@ -70,16 +70,16 @@ function Settings({ topic, group }) {
   const facts = (queue) => [
     ["Topic", html`<a href=${href(["topics", topic])}>${topic}</a>`],
     ["Group", group],
-    ["Retries after", queue.retries === null ? "the default delays" : queue.retries.map((each) => duration(each)).join(", ") || "no retries"],
+    ["Retry delays", queue.retries === null ? "default" : queue.retries.map((each) => duration(each)).join(", ") || "no retries"],
     ["Lease", duration(queue.lease)],
     ["Time to live", queue.ttl === null ? "no limit" : duration(queue.ttl)],
-    ["Depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
-    ["Rate", queue.rate === null ? "no limit" : `${queue.rate} a second`],
+    ["Maximum depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
+    ["Rate limit", queue.rate === null ? "no limit" : `${queue.rate} per second`],
     ["Order", queue.order],
-    ["Fair turns", queue.fair || null],
-    ["Gives up after", queue.give_up_after ? duration(queue.give_up_after) : null],
+    ["Fair scheduling", queue.fair || null],
+    ["Give up after", queue.give_up_after ? duration(queue.give_up_after) : null],
     ["Filter", queue.filter ? html`<code>${queue.filter}</code>` : null],
-    ["Dead letters", queue.dead_letter ? "are kept" : "are discarded"],
+    ["Dead letters", queue.dead_letter ? "retained" : "discarded"],
     ["Webhook", queue.webhook || null],
   ];
   return html`<${Card} title="Settings"><${Loaded} of=${result}>${({ queues }) =>
@@ -117,16 +117,16 @@ export function Queue({ topic, group }) {
     actions=${found && html`<${Reruns} queue=${found} /><${Pause} queue=${found} />`}>
     <${Loaded} of=${result}>${(queue) => html`
       ${failing && html`<${Notice} tone="bad">
-        The queue keeps failing: ${plural(failing.failed, "attempt")} in ${duration(failing.seconds)}. ${failing.error && `The latest error: ${failing.error}`}
+        The queue keeps failing: ${plural(failing.failed, "attempt")} in ${duration(failing.seconds)}. ${failing.error && `Latest error: ${failing.error}`}
       <//>`}
       ${isAtDepth(queue) && html`<${Notice} tone="bad">
-        The queue is full, and refuses new messages: its depth is ${count(queue.depth)}. Let workers catch up, or raise the depth.
+        The queue is full and is rejecting new messages: its maximum depth is ${count(queue.depth)}. Let workers catch up, or raise the depth.
       <//>`}
       ${queue.unjudged > 0 && html`<${Notice} tone="warn">
         The counts are not final: the queue's filter has yet to check ${plural(queue.unjudged, "message")}.
       <//>`}
       ${queue.full > 0 && html`<${Notice} tone="warn">
-        Too many messages are with workers in ${plural(queue.full, "partition")}, so no new ones are delivered there.
+        Too many messages are in flight in ${plural(queue.full, "partition")}, which blocks new deliveries there.
       <//>`}
       <${Tabs} tabs=${[
         ["summary", "Summary"],

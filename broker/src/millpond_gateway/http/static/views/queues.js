@@ -17,11 +17,11 @@ export function Pause({ queue: { topic, group, paused }, small }) {
   const may = useRights();
   const run = () => api("POST", url`/v1/queues/${topic}/${paused ? "resume" : "pause"}`, { query: { group } });
   return html`<${Action} label=${paused ? "Resume" : "Pause"} small=${small} allowed=${may("administer", "group", group)} run=${run}
-    done=${paused ? "The queue is resumed." : "The queue is paused. Workers finish what they have."} />`;
+    done=${paused ? "Queue resumed." : "Queue paused. Workers will finish their in-flight messages."} />`;
 }
 
 // The labels of the counts are those for messages, or for the jobs of tasks.
-export const countColumns = ([ready, leased, waiting, dead] = ["Queued", "With workers", "Put off", "Failed"]) => [
+export const countColumns = ([ready, leased, waiting, dead] = ["Queued", "In flight", "Deferred", "Failed"]) => [
   { label: "Workers", number: true, cell: (row) => count(row.workers) },
   { label: ready, number: true, cell: (row) => (row.unjudged ? `up to ${count(row.ready)}` : count(row.ready)) },
   { label: leased, number: true, cell: (row) => count(row.leased) },

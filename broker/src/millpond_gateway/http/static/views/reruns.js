@@ -13,8 +13,8 @@ function Replay({ topic, group, close }) {
       onInput=${(event) => setTime(event.target.value)} />
     ${error && html`<${Notice} tone="bad">${error.message}<//>`}
     ${preview && html`<p role="status">
-      Workers will get <strong>${plural(preview.count, "message")}</strong> again, including any that were purged or are dead.
-      Messages past the queue's TTL are left out. Dead letters remain, and retrying them would run them again.
+      Workers will receive <strong>${plural(preview.count, "message")}</strong> again, including any that were purged or dead-lettered.
+      Messages past the queue's TTL are skipped. Dead letters remain, and retrying them would run them again.
     </p>`}
   <//>`;
 }

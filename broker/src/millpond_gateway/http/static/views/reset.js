@@ -1,17 +1,17 @@
 // The dialog that resets a group's offsets. It can be sent only while it shows the preview of its fields.
 import { api, count, Dialog, Field, html, Notice, plural, Table, url, useLoad, useState } from "../frame/index.js";
 
-const TARGETS = [["beginning", "The beginning"], ["end", "The end"], ["timestamp", "A time"], ["offset", "An offset"], ["shift", "Forward or back"]];
+const TARGETS = [["beginning", "Beginning"], ["end", "End"], ["timestamp", "Timestamp"], ["offset", "Offset"], ["shift", "Relative offset"]];
 const INPUTS = {
   timestamp: { label: "Time", type: "datetime-local", step: "1", hint: "In this browser's time zone." },
-  offset: { label: "Offset", type: "number", min: "0", hint: "An offset outside the log becomes its nearest end." },
-  shift: { label: "Records", type: "number", hint: "A negative number goes back." },
+  offset: { label: "Offset", type: "number", min: "0", hint: "Out-of-range offsets are clamped to the log's start or end." },
+  shift: { label: "Records", type: "number", hint: "Use a negative number to rewind." },
 };
 const COLUMNS = [
   { label: "Partition", cell: (row) => row.partition },
-  { label: "Offset now", number: true, cell: (row) => count(row.before) },
+  { label: "Current offset", number: true, cell: (row) => count(row.before) },
   { label: "New offset", number: true, cell: (row) => count(row.after) },
-  { label: "Lag now", number: true, cell: (row) => count(row.lag_before) },
+  { label: "Current lag", number: true, cell: (row) => count(row.lag_before) },
   { label: "New lag", number: true, cell: (row) => count(row.lag_after) },
 ];
 
@@ -52,8 +52,8 @@ export function Reset({ found, close }) {
   const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
   const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
   return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes || isInUse}
-    submit=${(_, context) => apply(path, form.topic, changes, context)} done="The offsets are reset.">
-    ${isInUse && html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first: they would overwrite the new offsets.<//>`}
+    submit=${(_, context) => apply(path, form.topic, changes, context)} done="Offsets reset.">
+    ${isInUse && html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first, or they will overwrite the new offsets.<//>`}
     <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
     <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
     <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />

@@ -4,15 +4,15 @@
 
 export const LEGEND = {
   idle: "Not running",
-  running: "Under way",
+  running: "In progress",
   done: "Done",
   failed: "Failed or timed out",
   cancelled: "Cancelled or expired",
-  retry: "Between tries",
-  sleep: "Sleep",
-  signal: "Wait for a signal",
-  message: "Wait for a message",
-  jobs: "Wait for children",
+  retry: "Between attempts",
+  sleep: "Sleeping",
+  signal: "Waiting for a signal",
+  message: "Waiting for a message",
+  jobs: "Waiting for children",
 };
 
 const [SECOND, MINUTE, HOUR, DAY] = [1000, 60_000, 3_600_000, 86_400_000];

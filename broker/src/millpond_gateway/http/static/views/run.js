@@ -40,7 +40,7 @@ function Row({ view, depth, name, to, detail, state, bars, toggle, isOpen }) {
     </div>
     <${Track} axis=${view.axis} bars=${bars} />
     <small class="run-state">${state}</small>
-    <button type="button" class="plain run-length" title="Zoom to this" aria-label="${lengthOf(span)}, zoom to ${name}"
+    <button type="button" class="plain run-length" title="Zoom in" aria-label="${lengthOf(span)}, zoom to ${name}"
       onClick=${() => view.zoomTo(span)}>${lengthOf(span)}</button>
   </div>`;
 }
@@ -58,7 +58,7 @@ function stateOfStep(job, step) {
 function Step({ view, depth, job, step, bars }) {
   const [isOpen, setOpen] = useState(false);
   const failures = step.failed_tries.length;
-  const detail = failures > 0 ? plural(failures, "failed try", "failed tries") : step.channel && `on ${step.channel}`;
+  const detail = failures > 0 ? plural(failures, "failed attempt", "failed attempts") : step.channel && `on ${step.channel}`;
   return html`
     <${Row} view=${view} depth=${depth} name=${step.name} detail=${detail} state=${stateOfStep(job, step)} bars=${bars}
       isOpen=${isOpen} toggle=${step.batch && (() => setOpen(!isOpen))} />
@@ -80,7 +80,7 @@ function Steps({ view, depth, job }) {
       <${Turn} move=${turnTo(Math.max(0, first - STEP_ROWS))}>Earlier<//>
       <${Turn} move=${turnTo(Math.min(last, first + STEP_ROWS))}>Later<//>
       <${Turn} move=${turnTo(last)}>Last<//>
-      <${Turn} move=${() => view.zoomTo(spanOf(shown.flatMap((each) => each.bars)))}>Zoom to these<//>
+      <${Turn} move=${() => view.zoomTo(spanOf(shown.flatMap((each) => each.bars)))}>Zoom to these steps<//>
     <//>`}
     ${shown.map(({ step, bars }) => html`<${Step} key=${step.name} view=${view} depth=${depth} job=${job} step=${step} bars=${bars} />`)}`;
 }
@@ -95,7 +95,7 @@ function Child({ view, depth, listed }) {
   useEffect(() => void (isOutdated && result.reload()), [isOutdated, listed]);
   const steps = (found) => {
     if (found?.steps.length) return html`<${Steps} view=${view} depth=${depth + 1} job=${found} />`;
-    return html`<${Note} depth=${depth + 1}>It has no steps.<//>`;
+    return html`<${Note} depth=${depth + 1}>No steps.<//>`;
   };
   return html`
     <${Row} view=${view} depth=${depth} name=${job.task} to=${href(["tasks", view.app, job.id])} detail=${html`<${Preview} value=${job.arguments} />`}
@@ -107,7 +107,7 @@ function Children({ view, depth, batch }) {
   const [cursors, setCursors] = useState([]); // of the pages up to this one: cursors only lead forward
   const result = useData(url`/v1/apps/${view.app}/batches/${batch}/jobs`, { limit: CHILD_ROWS, after: cursors.at(-1) });
   if (result.error?.code === "UNKNOWN_JOB") {
-    return html`<${Note} depth=${depth}>It has no children, or they are no longer kept. <${Turn} move=${result.reload}>Look again<//><//>`;
+    return html`<${Note} depth=${depth}>No child jobs, or they are no longer retained. <${Turn} move=${result.reload}>Refresh<//><//>`;
   }
   return html`<${Loaded} of=${result}>${({ jobs, total, next }) => html`
     ${(jobs.length < total) && html`<${Note} depth=${depth}>
@@ -133,7 +133,7 @@ export function Run({ app, job }) {
   const bars = barsOfJob(job);
   const axis = axisOf(zoom ?? spanOfRun(bars));
   const view = { app, axis, zoomTo };
-  const actions = zoom && html`<button type="button" class="small" onClick=${() => zoomTo(null)}>Show the whole run</button>`;
+  const actions = zoom && html`<button type="button" class="small" onClick=${() => zoomTo(null)}>Reset zoom</button>`;
   return html`<${Card} title="Run" actions=${actions}>
     <div class="run" role="group" aria-label="Run" style=${{ "--tick": percent(axis.distance / axis.length) }}>
       <${Axis} axis=${axis} />

@@ -5,7 +5,7 @@ function jsonOf(text) {
   try {
     return parseExactly(text);
   } catch (error) {
-    throw new Error(`The value is not JSON: ${error.message}`);
+    throw new Error(`The value is not valid JSON: ${error.message}`);
   }
 }
 
@@ -21,7 +21,7 @@ function headersOf(text) {
   for (const line of text.split("\n").filter((each) => each.trim())) {
     const [, name, value] = /^\s*([^:\s][^:]*?)\s*:\s*(.*)$/.exec(line) ?? [];
     if (!name) throw new Error(`Write the header "${line}" as "name: value".`);
-    if (headers.has(name)) throw new Error(`The header "${name}" is given twice.`);
+    if (headers.has(name)) throw new Error(`Duplicate header "${name}".`);
     headers.set(name, value);
   }
   return Object.fromEntries(headers);
@@ -38,14 +38,14 @@ export function Send({ topic, close }) {
   }
   return html`
     <${Dialog} title="Send a message to ${topic.name}" label="Send" close=${close} explicit submit=${submit}
-      done=${({ partition, offset }) => `The message is in partition ${partition}, at offset ${offset}.`}>
+      done=${({ partition, offset }) => `Message sent to partition ${partition} at offset ${offset}.`}>
       <div class="fields">
         <${Field} label="Key" name="key" placeholder="none" />
-        <${Field} label="Partition" name="partition" options=${[["", "By the key"], ...topic.partitions.map(({ partition }) => [String(partition), partition])]} />
+        <${Field} label="Partition" name="partition" options=${[["", "By key"], ...topic.partitions.map(({ partition }) => [String(partition), partition])]} />
         <${Field} label="Format" name="format" initial=${topic.config.schema === "none" ? "text" : "json"}
-          options=${[["text", "Text"], ["json", "JSON"], ["base64", "Bytes, as Base64"], ["tombstone", "Tombstone"]]} />
+          options=${[["text", "Text"], ["json", "JSON"], ["base64", "Binary (Base64)"], ["tombstone", "Tombstone"]]} />
       </div>
       <${Field} label="Value" name="value" rows="7" />
-      <${Field} label="Headers" name="headers" rows="2" hint="One on each line, as name: value." />
+      <${Field} label="Headers" name="headers" rows="2" hint="One per line, as name: value." />
     <//>`;
 }

@@ -3,7 +3,7 @@ import { Action, api, bytes, Card, count, Dialog, duration, Field, html, parseEx
 import { capitalized, useMayChange } from "./jobs.js";
 
 const ROWS_MAX = 200;
-const KINDS = { step: "Function", sleep: "Sleep", signal: "Signal", message: "Message", jobs: "Other jobs" };
+const KINDS = { step: "Function", sleep: "Sleep", signal: "Signal", message: "Message", jobs: "Child jobs" };
 const MAY_GO_BACK = ["failed", "cancelled", "expired"];
 const VALUE_HINT = 'JSON, such as "yes" in double quotes, or true.';
 
@@ -13,16 +13,16 @@ function parsed(text) {
   try {
     return parseExactly(text || "null");
   } catch {
-    throw new Error("The value is not JSON. Put a text in double quotes.");
+    throw new Error("The value is not valid JSON. Enclose strings in double quotes.");
   }
 }
 
 function Signal({ path, step, close }) {
   async function send({ value }) {
     const { counts } = await api("POST", `${path}/signals`, { body: { name: step.name, value: parsed(value) } });
-    if (!counts) throw new Error("The job already has this signal, with another value.");
+    if (!counts) throw new Error("The job already received this signal with a different value.");
   }
-  return html`<${Dialog} title=${`Send the signal ${step.name}`} close=${close} label="Send" done="The job has the signal." submit=${send}>
+  return html`<${Dialog} title=${`Send signal ${step.name}`} close=${close} label="Send" done="Signal sent." submit=${send}>
     <${Field} label="Value" name="value" hint=${VALUE_HINT} />
   <//>`;
 }
@@ -35,7 +35,7 @@ function Message({ path, channel, close }) {
     if (!keys.has(text)) keys.set(text, crypto.getRandomValues(new Uint32Array(4)).join("-"));
     return api("POST", `${path}/messages`, { body, headers: { "Idempotency-Key": keys.get(text) } });
   }
-  return html`<${Dialog} title="Send a message to the job" close=${close} label="Send" done="The job has the message." submit=${send}>
+  return html`<${Dialog} title="Send a message to the job" close=${close} label="Send" done="Message sent." submit=${send}>
     <${Field} label="Channel" name="channel" initial=${channel} required />
     <${Field} label="Value" name="value" hint=${VALUE_HINT} />
   <//>`;
@@ -53,8 +53,8 @@ export function SendMessage({ app, job }) {
 function Actions({ path, job, step }) {
   const confirm = {
     title: "Retry from this step?",
-    body: html`<p class="reason">${step.name}</p><p>It runs again, and so do all later steps.</p>`,
-    label: "Retry from it",
+    body: html`<p class="reason">${step.name}</p><p>This step and all later steps will run again.</p>`,
+    label: "Retry from step",
   };
   return html`<span class="actions">
     <${Action} label="Send signal" small allowed=${isWaiting(job, step) && step.kind === "signal"}
@@ -74,16 +74,16 @@ function outcomeOf(step) {
 export function Steps({ app, job }) {
   const allowed = useMayChange(app)(job.queue);
   const path = url`/v1/apps/${app}/jobs/${job.id}`;
-  const title = job.steps.length > ROWS_MAX ? `The last ${ROWS_MAX} of ${count(job.steps.length)} steps` : "Steps";
-  const end = (step) => isWaiting(job, step) && step.until && html`, ${step.kind === "step" ? "next try" : "ends"} <${Time} at=${step.until} />`;
-  const since = (step) => step.state === "running" && html`, began <${Time} at=${step.started_at} />`;
-  const tries = ({ failed_tries: failed }) => failed.length > 0 && html` <span class="quiet">after ${plural(failed.length, "failed try", "failed tries")}</span>`;
+  const title = job.steps.length > ROWS_MAX ? `Last ${ROWS_MAX} of ${count(job.steps.length)} steps` : "Steps";
+  const end = (step) => isWaiting(job, step) && step.until && html`, ${step.kind === "step" ? "next attempt" : "ends"} <${Time} at=${step.until} />`;
+  const since = (step) => step.state === "running" && html`, started <${Time} at=${step.started_at} />`;
+  const tries = ({ failed_tries: failed }) => failed.length > 0 && html` <span class="quiet">after ${plural(failed.length, "failed attempt", "failed attempts")}</span>`;
   const channel = (step) => step.channel && html` on <span class="short">${step.channel}</span>`;
   const columns = [
     { label: "Step", cell: (step) => step.name },
-    { label: "Kind", cell: (step) => html`${KINDS[step.kind] ?? step.kind}${channel(step)}` },
+    { label: "Type", cell: (step) => html`${KINDS[step.kind] ?? step.kind}${channel(step)}` },
     { label: "State", cell: (step) => html`${capitalized(step.state.replace("_", " "))}${tries(step)}${end(step)}${since(step)}` },
-    { label: "Took", cell: (step) => step.finished_at && duration((step.finished_at - step.started_at) / 1000) },
+    { label: "Duration", cell: (step) => step.finished_at && duration((step.finished_at - step.started_at) / 1000) },
     { label: "Outcome", wide: true, cell: outcomeOf },
     allowed && { cell: (step) => html`<${Actions} path=${path} job=${job} step=${step} />` },
   ];

@@ -45,8 +45,8 @@ function Versions({ subject, versions }) {
   const references = (found) => found.references?.map((each) => html`<div><a href=${href(["schemas", each.subject], { version: each.version })}>${each.name}</a></div>`);
   return html`
     <div class="tools">
-      <${Choice} name="version" label="Show" options=${[["", "The newest version"], ...options("Version")]} />
-      ${versions.length > 1 && html`<${Choice} name="base" label="Compare with" options=${[["", "against the one before"], ...options("against version")]} />`}
+      <${Choice} name="version" label="Show" options=${[["", "Latest version"], ...options("Version")]} />
+      ${versions.length > 1 && html`<${Choice} name="base" label="Compare with" options=${[["", "against previous version"], ...options("against version")]} />`}
     </div>
     <${Loaded} of=${shown}>${(found) => html`
       ${base && html`<${Card} title=${`From version ${base} to ${found.version}`}>
@@ -54,8 +54,8 @@ function Versions({ subject, versions }) {
       <//>`}
       <${Card} title=${`Version ${found.version}`}>
         <${Facts} items=${[
-          ["Kind", html`<${Badge} tone="info">${KINDS[found.schemaType ?? "AVRO"]}<//>`],
-          ["Schema id", String(found.id)],
+          ["Type", html`<${Badge} tone="info">${KINDS[found.schemaType ?? "AVRO"]}<//>`],
+          ["Schema ID", String(found.id)],
           ["Compatibility", level ?? null],
           ["References", references(found) ?? null],
         ]} />

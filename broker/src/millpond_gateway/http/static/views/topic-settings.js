@@ -21,11 +21,11 @@ function Change({ topic, setting, close }) {
   const hint = [inWords(name, value), setting.default !== undefined && `The default is ${setting.default}`].filter(Boolean).join(". ");
   return html`
     <${Dialog} title="Change ${name}" label="Save" close=${close} danger=${mayDelete} disabled=${value === setting.value}
-      submit=${() => api("PATCH", url`/v1/topics/${topic.name}`, { body })} done="The setting was changed.">
+      submit=${() => api("PATCH", url`/v1/topics/${topic.name}`, { body })} done="Setting saved.">
       <p class="quiet">${withCode(setting.description)}</p>
       <${Field} label="Value" value=${value} hint=${hint} options=${choices.length > 0 && choices.map((each) => [each, each])}
         onInput=${(event) => setValue(event.target.value)} />
-      ${mayDelete && html`<${Notice} tone="warn">Of the topic's ${plural(messages, "message")}, those that this no longer keeps are deleted for good.<//>`}
+      ${mayDelete && html`<${Notice} tone="warn">The topic has ${plural(messages, "message")}. Any that the new setting does not retain will be permanently deleted.<//>`}
     <//>`;
 }
 
@@ -33,7 +33,7 @@ export function Settings({ topic, mayChange }) {
   const columns = [
     { label: "Setting", cell: ({ name, isSet }) => html`<code>${name}</code> ${isSet && html`<${Badge} tone="info">changed<//>`}` },
     { label: "Value", cell: ({ name, value }) => html`<span title=${value}>${inWords(name, value) || value}</span>` },
-    { label: "Meaning", wide: true, cell: ({ description }) => html`<span class="quiet">${withCode(description)}</span>` },
+    { label: "Description", wide: true, cell: ({ description }) => html`<span class="quiet">${withCode(description)}</span>` },
     mayChange && {
       label: "",
       cell: (setting) => html`
@@ -43,7 +43,7 @@ export function Settings({ topic, mayChange }) {
   return html`
     <${Loaded} of=${useData("/v1/topic-settings", {}, { every: 0 })}>${({ settings }) => {
       const rows = Object.entries(topic.config).map(([name, value]) => {
-        const about = settings.find((each) => each.name === name) ?? { description: "A note for people or tools.", choices: [] };
+        const about = settings.find((each) => each.name === name) ?? { description: "An annotation for users or tools.", choices: [] };
         return { ...about, name, value, isSet: value !== about.default };
       });
       return html`

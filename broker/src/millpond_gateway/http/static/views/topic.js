@@ -52,9 +52,9 @@ function AddPartitions({ topic, close }) {
   const now = topic.partitions.length;
   const submit = ({ partitions }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions) } });
   return html`
-    <${Dialog} title="Add partitions" label="Add" close=${close} submit=${submit} done=${(changed) => `The topic has ${plural(changed.partitions.length, "partition")}.`}>
-      <${Field} label="Partitions in all" name="partitions" type="number" min=${now + 1} initial=${now + 1} required hint="It has ${count(now)} now." />
-      <${Notice} tone="warn">Partitions cannot be removed again. Most keys move to another partition, so their old and new messages are not ordered.<//>
+    <${Dialog} title="Add partitions" label="Add" close=${close} submit=${submit} done=${(changed) => `The topic now has ${plural(changed.partitions.length, "partition")}.`}>
+      <${Field} label="Total partitions" name="partitions" type="number" min=${now + 1} initial=${now + 1} required hint="Currently ${count(now)}." />
+      <${Notice} tone="warn">Partitions cannot be removed. Most keys will map to a different partition, so ordering between old and new messages is not guaranteed.<//>
     <//>`;
 }
 
@@ -70,7 +70,7 @@ async function deletedWith(name, signal) {
     }
   }
   if (scheduled) found.push(plural(scheduled, "scheduled message"));
-  return [found.length > 0 && `It also deletes ${found.join(", ")}.`, !isWhole && "A broker did not answer, so there may be more."].filter(Boolean).join(" ");
+  return [found.length > 0 && `It also deletes ${found.join(", ")}.`, !isWhole && "A broker did not respond, so there may be more."].filter(Boolean).join(" ");
 }
 
 // Counts anew, since the numbers on the page may be old.
@@ -82,7 +82,7 @@ async function askToDelete(name, signal) {
   return {
     title: `Delete ${name}?`,
     body: html`This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. ${others} It cannot be undone.`,
-    label: "Delete the topic",
+    label: "Delete topic",
     typed: name,
   };
 }
@@ -100,8 +100,8 @@ export function Topic({ topic: name }) {
   const actions = result.data && html`
     <${Action} label="Send a message" primary allowed=${may("write", "topic", name)} dialog=${(close) => html`<${Send} topic=${result.data} close=${close} />`} />
     <${Action} label="Add partitions" allowed=${mayChange} dialog=${(close) => html`<${AddPartitions} topic=${result.data} close=${close} />`} />
-    <${Action} label="Delete" danger allowed=${mayChange} confirm=${({ signal }) => askToDelete(name, signal)} run=${remove} done="The topic was deleted." />`;
-  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Readers"], ["traffic", "Traffic"], ["settings", "Settings"]];
+    <${Action} label="Delete" danger allowed=${mayChange} confirm=${({ signal }) => askToDelete(name, signal)} run=${remove} done="Topic deleted." />`;
+  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Consumers"], ["traffic", "Traffic"], ["settings", "Settings"]];
   return html`
     <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
       <${Loaded} of=${result}>${(topic) => html`
@@ -109,7 +109,7 @@ export function Topic({ topic: name }) {
           { label: "Messages", value: count(sum(topic.partitions, messagesIn)), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
           { label: "Size", value: sizeOf(topic.partitions) },
           { label: "Partitions", value: count(topic.partitions.length) },
-          { label: "Replicas", value: count(topic.replicas), note: `a write needs ${topic.min_insync}` },
+          { label: "Replicas", value: count(topic.replicas), note: `min. in-sync: ${topic.min_insync}` },
         ]} />
         <${Tabs} tabs=${tabs.filter(Boolean)} current=${tab} />
         ${tab === "partitions" ? html`<${Partitions} topic=${topic} />`

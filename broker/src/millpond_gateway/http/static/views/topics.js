@@ -27,15 +27,15 @@ function NewTopic({ close }) {
     go(href(["topics", name]));
   }
   return html`
-    <${Dialog} title="Create a topic" label="Create" close=${close} submit=${submit} done="The topic was created.">
+    <${Dialog} title="Create a topic" label="Create" close=${close} submit=${submit} done="Topic created.">
       <${Field} label="Name" name="name" required />
       <div class="fields">
         <${Field} label="Partitions" name="partitions" type="number" min="1" initial="3" required />
         <${Field} label="Replicas" name="replicas" type="number" min="1" placeholder="default" />
-        <${Field} label="Days to keep" name="days" type="number" min="0.001" step="any" placeholder="default" />
+        <${Field} label="Retention (days)" name="days" type="number" min="0.001" step="any" placeholder="default" />
       </div>
-      <${Field} label="Cleanup" name="cleanup" hint="Other settings can be changed once the topic exists."
-        options=${[["delete", "Delete old messages"], ["compact", "Keep the newest message of each key"], ["both", "Both"]]} />
+      <${Field} label="Cleanup policy" name="cleanup" hint="Other settings can be changed once the topic exists."
+        options=${[["delete", "Delete old messages"], ["compact", "Keep the latest message per key"], ["both", "Both"]]} />
     <//>`;
 }
 
@@ -44,8 +44,8 @@ export function Topics() {
   const may = useRights();
   const create = html`<${Action} label="Create a topic" primary allowed=${may("administer", "topic")} dialog=${(close) => html`<${NewTopic} close=${close} />`} />`;
   const tools = html`
-    <${Choice} name="all" label="Which topics" options=${[["", "Main topics"], ["true", "With dead letters and built-in ones"]]} />
-    <${Choice} name="sort" label="Order" options=${[["", "By name"], ["size", "Largest first"]]} />`;
+    <${Choice} name="all" label="Topic type" options=${[["", "Main topics"], ["true", "Include dead-letter and built-in"]]} />
+    <${Choice} name="sort" label="Sort order" options=${[["", "By name"], ["size", "Largest first"]]} />`;
   return html`
     <${Page} title="Topics" actions=${create}>
       <${PagedList} name="topics" path="/v1/summaries/topics" query=${{ all, sort }} items="topics" columns=${COLUMNS}

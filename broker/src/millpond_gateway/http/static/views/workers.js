@@ -35,6 +35,6 @@ export function Workers({ queues }) {
   const columns = queues[0]?.name ? COLUMNS.toSpliced(1, 0, { label: "Queues", cell: (row) => row.queue, sort: (row) => row.queue }) : COLUMNS;
   return html`<${Loaded} of=${result}>${(rows) => html`
     <${List} name="workers" rows=${rows} columns=${columns} rowKey=${(row) => `${row.queue} ${row.id}`}
-      text=${(row) => [row.id, row.process, row.client_id, row.address, row.queue].join(" ")} empty="No worker is connected." />
+      text=${(row) => [row.id, row.process, row.client_id, row.address, row.queue].join(" ")} empty="No workers connected." />
   `}<//>`;
 }
