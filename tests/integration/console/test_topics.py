@@ -217,3 +217,9 @@ def test_a_download_says_when_it_is_cut_off(console, gateway, count, told):
     expect(page.get_by_text(told)).to_be_visible()
     values = [json.loads(line)["value"] for line in started.value.path().read_text().splitlines()]
     assert len(values) == len({*values}) == 10_000
+
+
+def test_the_traffic_tab_has_its_charts(console, gateway):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "x"}])
+    expect(console.open(f"/topics/{topic}?tab=traffic").locator("main")).to_contain_text("Write latency")

@@ -115,7 +115,7 @@ export function Topic({ topic: name }) {
         ${tab === "partitions" ? html`<${Partitions} topic=${topic} />`
           : tab === "readers" ? html`<${Readers} topic=${name} />`
           : tab === "settings" ? html`<${Settings} topic=${topic} mayChange=${mayChange} />`
-          : tab === "traffic" ? html`<${History} topic=${name} charts=${["traffic", "bytes", "latency"]} />`
+          : tab === "traffic" ? html`<${History} topic=${name} charts=${["traffic", "bytes", "write"]} />`
           : html`<${Messages} topic=${topic} />`}`}
       <//>
     <//>`;
