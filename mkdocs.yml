@@ -150,6 +150,7 @@ nav:
           - operate/definitions.md
           - operate/scaling.md
           - operate/upgrades.md
+          - operate/upgrade-notes.md
           - operate/expiry.md
       - Secure:
           - operate/security.md

@@ -1,6 +1,6 @@
 """The path of one batch, step by step, in microseconds: `python -m bench path`.
 
-The steps are the product's own functions, in the order of the architecture's "The path of a produced record",
+The steps are the product's own functions, in the order of the architecture's "Record lifecycle",
 on a leader's and a follower's log in this process. What lies between them, gRPC and the event loop, is not in
 here: section `streams` has it, and `replicated` the whole.
 """

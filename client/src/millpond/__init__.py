@@ -1,4 +1,4 @@
-"""millpond: a durable, replicated message log in Python.
+"""millpond: a replicated message log with work queues and durable tasks.
 
 Importing this package imports only the standard library. The client and the embedded queue, which have
 dependencies, are imported from their own modules when they are first used.

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
-from millpond.wire.as_dict import AsDict
+from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
 
@@ -51,7 +51,7 @@ class AccessDecision(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON. It omits `warning`."""
-        return {name: value for name, value in super().as_dict().items() if name != "warning"}
+        return dict_of(self, without=("warning",))
 
 
 @dataclass(frozen=True, kw_only=True)
