@@ -22,6 +22,11 @@ GAP_SECONDS: Final = 1.0
 """How long later outcomes wait for a stored one that no branch has asked for yet. The wait has a bound
 because a deploy may have removed that step, or added one before it. `Order.offsets_ms` is added.
 """
+WASTED_SECONDS_MAX: Final = 3.0
+GAP_SECONDS_MIN: Final = 0.02
+"""Once a pass has waited in vain for WASTED_SECONDS_MAX, the excess shortens its later waits, down to this.
+The stored order may be impossible, as when a retried step now holds a semaphore for longer.
+"""
 TIMER_RANK: Final = -1
 """The place of a timer that is due: before all outcomes that wait."""
 POLL_SECONDS: Final = 0.01
@@ -91,6 +96,9 @@ class Turns:
         """The tasks that are in calls."""
         self._gap_began_at: float | None = None
         """Since when the next outcome has waited for a call that no branch has made."""
+        self._gap_wasted_s = 0.0
+        self._wasted_s = 0.0
+        """The time spent waiting for calls that never came: in the current gap, and in earlier ones."""
         self._is_held = False
         self._changed = asyncio.Event()
         self._helper: asyncio.Task[None] | None = None
@@ -156,6 +164,8 @@ class Turns:
     def _hand_over(self, waiter: _Waiter) -> None:
         if waiter.rank != TIMER_RANK:
             self._gap_began_at = None
+            self._wasted_s += self._gap_wasted_s
+            self._gap_wasted_s = 0.0
         if not waiter.future.done():
             self._is_held = True
             turn = self._stepper.order.claim_next() if waiter.is_new else int(waiter.rank)
@@ -188,10 +198,11 @@ class Turns:
                 has_free_branch = tasks_of(self._job) != self.calling
             if self._gap_began_at is None:
                 self._gap_began_at = loop_time()
-            until = self._gap_began_at + GAP_SECONDS + order.offsets_ms.get(awaited, 0) / 1000
-            if has_free_branch and loop_time() < until:
+            waited_s = loop_time() - self._gap_began_at
+            if has_free_branch and waited_s < self._gap_s(awaited):
                 await self._until_changed()
             else:
+                self._gap_wasted_s = waited_s
                 order.pass_over(awaited, rank)
             if self._waiters[0] is not first or stepper.has_ended:
                 return False
@@ -199,6 +210,11 @@ class Turns:
             await self._until_changed()
             return False
         return self._waiters[0] is first
+
+    def _gap_s(self, turn: float) -> float:
+        """Return how long to wait for the call of a stored turn."""
+        full_s = GAP_SECONDS + self._stepper.order.offsets_ms.get(turn, 0) / 1000
+        return max(full_s - max(self._wasted_s - WASTED_SECONDS_MAX, 0), GAP_SECONDS_MIN)
 
     async def _until_changed(self) -> None:
         """Wait for a change of the waiters, but only briefly, since calls in other threads signal none."""
