@@ -9,6 +9,9 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
+
+pytest.importorskip("django")  # the environments for other Python versions lack it
+
 from django.db.models import IntegerChoices, TextChoices
 from django.utils.functional import lazystr
 from django.utils.safestring import SafeString
