@@ -528,6 +528,9 @@ def _snapshot_events(copies: Sequence[tuple[Key, _StoredProgress]], load: int) -
             yield from changed(key, stored.step, Change(reopened=whole.reopened[at : at + RANGES_MAX]))
         for piece in stored.progress.deferred.pieces():
             yield e.PageStored._make(key + piece)
+        # A restore stores a large page in several steps, and a snapshot can come between them.
+        for piece in stored.progress.deferred.pending_pieces():
+            yield e.PageStored._make(key + piece)
 
 
 def changed(key: Key, step: int, change: Change) -> list[Event]:

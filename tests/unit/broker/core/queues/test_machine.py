@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
+
 import pytest
 
 from millpond.wire.errors import NotLeader
 from millpond.wire.ranges import Range
+from millpond_broker.core.queues.deferred import store
+from millpond_broker.core.queues.deferred.page import Note, Page
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
@@ -175,3 +179,21 @@ def test_brokers_of_the_previous_level_get_requests_that_they_know():
         StoreProgress(KEY, load_with_truncations(machine, BEFORE_THE_LOSS).load, 1, Change(leased_to=100)),
     )
     assert ask(machine, load).truncations == ()
+
+
+def test_a_snapshot_between_the_pieces_of_a_restored_page_loses_none(monkeypatch):
+    monkeypatch.setattr(store, "PIECE_BYTES", 10)
+    page = Page()
+    page.insert(0, 3, 1000, 0, Note())
+    source = store.DeferredMessages()
+    source.put(store.Piece(0, True, True, b64encode(page.pack()).decode()))
+    machine = QueueMachine()
+    ask(machine, LoadProgress(KEY, ((1, 0),), 3))
+    ask(machine, StoreProgress(KEY, 1, 1, Change((Range(0, 3),), leased_to=3)))
+    for step, piece in enumerate(source.pieces(), 2):
+        assert ask(machine, StoreProgress(KEY, 1, step, Change(pages=(piece,)))) is None
+        events, machine = machine.snapshot(), QueueMachine()
+        for event in events:
+            machine.apply(event)
+    loaded = ask(machine, LoadProgress(KEY, ((1, 0),), 3))
+    assert list(loaded.progress.deferred.pieces()) == list(source.pieces())

@@ -305,6 +305,7 @@ class DeferredMessages:
         duplicate.count = self.count
         duplicate._pages = self._pages.copy()
         duplicate._firsts = self._firsts.copy()
+        duplicate._pieces = self._pieces
         self._unshared.clear()
         return duplicate
 
@@ -315,6 +316,12 @@ class DeferredMessages:
             for at in range(0, len(packed), PIECE_BYTES):
                 text = b64encode(packed[at : at + PIECE_BYTES]).decode()
                 yield Piece(first, at == 0, at + PIECE_BYTES >= len(packed), text)
+
+    def pending_pieces(self) -> Iterator[Piece]:
+        """Yield what `put` has of an incomplete page. Only a last piece needs the page's offset."""
+        for at in range(0, len(self._pieces), PIECE_BYTES):
+            text = b64encode(self._pieces[at : at + PIECE_BYTES]).decode()
+            yield Piece(0, at == 0, is_last=False, text=text)
 
     def put(self, piece: Piece) -> None:
         """Take the next piece of a page that is not here. The last piece adds the page. Raises ValueError."""
