@@ -86,3 +86,23 @@ def test_a_rebalance_says_why_it_waits():
         assert reasons == {"it has no leader; broker 4 is not running"}
 
     play(story, brokers=4)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_fewer_replicas_apply_to_user_topics_while_internal_topics_keep_three(replicas):
+    async def story(world, client):
+        await client.admin.create_topic("orders", partitions=2)
+        async with client.producer() as producer:
+            await producer.send("orders", b"kept")
+        async with client.consumer("orders", group="billing", stop="end") as consumer:
+            assert [record.value async for record in consumer] == [b"kept"]
+
+        await client.admin.rebalance(replicas=replicas)
+
+        topics = world.image.topics.values()
+        counts = {topic.name: {len(each.replicas) for each in topic.partitions} for topic in topics}
+        assert counts.pop("orders") == {replicas}
+        assert counts["_groups"] == {3}
+        assert await client.admin.rebalance(replicas=replicas) == []
+
+    play(story, brokers=3)

@@ -7,9 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
+
+INTERNAL_REPLICAS_MIN: Final = 3
+"""The controller adds replicas to an internal topic that has fewer, which would undo a planned move."""
 
 
 class Move(NamedTuple):
@@ -47,11 +51,15 @@ def plan(
     leaders of equally many partitions. Other brokers hold none. Few replicas are moved, and those of a
     partition are on as many racks as possible.
 
-    `replicas`: how many each partition is to have. None: as many as it has, if there are that many brokers.
+    `replicas` is the replication factor for all partitions, and None keeps each partition's own. Internal
+    topics get at least `INTERNAL_REPLICAS_MIN`. No partition gets more replicas than there are brokers.
     """
     placement = _Placement(partitions, racks)
     for key, before in partitions.items():
-        placement.set_replica_count(key, min(replicas or len(before), len(racks)))
+        wanted = replicas or len(before)
+        if is_reserved_name(key.topic):
+            wanted = max(wanted, INTERNAL_REPLICAS_MIN)
+        placement.set_replica_count(key, min(wanted, len(racks)))
     placement.even_out_replicas()
     placement.even_out_leaders()
     return [
