@@ -102,8 +102,12 @@ class Dispatchers:
 
     async def run(self) -> None:
         """Own the tasks of dispatchers until cancelled."""
-        async with asyncio.TaskGroup() as self._tasks:
-            await asyncio.Event().wait()
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._tasks = None  # the group accepts no more tasks
 
     def __iter__(self) -> Iterator[Dispatcher]:
         return iter([*self._running.values()])
@@ -117,7 +121,8 @@ class Dispatchers:
         if read_only is not None:
             raise read_only.refusal()
         if self._running.get(dispatcher.key) is not dispatcher:
-            assert self._tasks is not None, "the broker runs"
+            if self._tasks is None:  # peers' requests can precede or outlast `run`
+                raise BrokerNotReady(reason="it is starting or stopping")
             self._running[dispatcher.key] = dispatcher
             self.counters.setdefault((group, topic_id, number), dispatcher.counters)
             name = f"deliver {dispatcher.partition.name} to {group}"

@@ -79,8 +79,12 @@ class Webhooks:
 
     async def run(self) -> None:
         """Own the tasks of requests until cancelled."""
-        async with asyncio.TaskGroup() as self._tasks:
-            await asyncio.Event().wait()
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._tasks = None  # the group accepts no more tasks
 
     def died(self, partition: Partition, group: str, deaths: Sequence[Death]) -> None:
         """Queue a notification about messages of a group that have failed permanently."""

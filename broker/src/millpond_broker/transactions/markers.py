@@ -70,8 +70,12 @@ class Markers:
 
     async def run(self) -> None:
         """Own the tasks that send markers, until cancelled."""
-        async with asyncio.TaskGroup() as self._tasks:
-            await asyncio.Event().wait()
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._tasks = None  # the group accepts no more tasks
 
     @staticmethod
     def of(decision: Decision) -> list[Marker]:
@@ -123,7 +127,7 @@ class Markers:
                     again.append(marker)
                 continue
             leader = topic.partitions[marker.partition].leader
-            if leader is None:
+            if leader is None or self._tasks is None:
                 again.append(marker)
             else:
                 asked.append((marker, self._send(leader, marker)))
@@ -169,8 +173,8 @@ class Markers:
         waiting = [_MarkerAck() for _ in markers]
         for number, (marker, each) in enumerate(zip(markers, waiting, strict=True), 1):
             if marker.group:
-                if self._tasks is None:  # peers are answered before the features run
-                    each.settle(BrokerNotReady(reason="it is starting"))
+                if self._tasks is None:  # peers' requests can precede or outlast `run`
+                    each.settle(BrokerNotReady(reason="it is starting or stopping"))
                 else:
                     self._tasks.create_task(
                         self._notify_queue(marker, each), name="messages of a transaction"
