@@ -55,6 +55,8 @@ def _until_paused(containers: Containers, process: subprocess.Popen[str]) -> Non
 
 
 def main() -> None:
+    # A background job of a script ignores SIGINT, and the commands that we start would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     project = os.environ["PROJECT"]
     place = os.environ["CHAOS_ARGS"] = f"--project {project} --port {os.environ['PORT']}"
     status, output = run(recipe("chaos.md", "make chaos MINUTES=2"), minutes=1)
