@@ -84,7 +84,7 @@ GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys met
 
 .DELETE_ON_ERROR:
 # Each target that `make help-all` lists is a command, not a file.
-.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\#\# / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connectors
+.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\043\043 / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connectors
 
 ##@ Development
 
