@@ -211,7 +211,7 @@ PAGES: Final = (
     ),
     Page(
         "admin-rights",
-        "Administration: rights and schemas",
+        "Administration: permissions and schemas",
         "All of it is on `client.admin`. More under [rights](../../operate/rights.md)"
         " and [schemas](../../streams/schemas.md).",
         (
@@ -275,7 +275,7 @@ PAGES: Final = (
     ),
     Page(
         "embedded",
-        "The queue in your process",
+        "The embedded queue",
         "More under [embedded queue](../../streams/embedded.md).",
         (
             Part("embedded.opening.open", "embedded"),
@@ -291,7 +291,7 @@ PAGES: Final = (
     ),
     Page(
         "testing",
-        "Clusters for your tests",
+        "Test clusters",
         "More under [testing](../../streams/testing.md).",
         (
             Part("testing.cluster.LocalCluster", "cluster", made="millpond.testing.LocalCluster"),

@@ -310,7 +310,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/runbook.md#writes-are-refused
+          runbook_url: docs/operate/runbook.md#writes-are-rejected
           summary: The queue {{ $labels.group }} on {{ $labels.topic }} is full, and refuses new messages
           description: It has as many unsettled messages as its depth allows. Add workers, or raise the depth.
 
@@ -322,7 +322,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/runbook.md#writes-are-refused
+          runbook_url: docs/operate/runbook.md#writes-are-rejected
           summary: Writes to {{ $labels.topic }} are refused with {{ $labels.code }}
           description: "`millpond cluster status` and the console say what that means, and what to do."
 

@@ -120,7 +120,7 @@ def queue(request, servers, millpond_topic):
 
 
 def verdict(is_accepted):
-    return "accepted" if is_accepted else "refused"
+    return "accepted" if is_accepted else "rejected"
 
 
 def test_the_declaration_its_types_and_the_broker_have_the_same_settings():

@@ -363,7 +363,7 @@ def table(codes: Mapping[str, Mapping[str, str]]) -> str:
         row = ROWS[method]
         needs = [f"{need.operation} the {need.kind}" for need in row.needs]
         needs += [f"{row.each} each topic"] * (row.each is not None)
-        text = " and ".join(needs) or "to be known"
+        text = " and ".join(dict.fromkeys(needs)) or "to be known"
         cells = [shown(code, row, title) for title, code in answers.items()]
         cells.append(row.read_only.value)
         note = f"; {row.note}" if row.note else ""

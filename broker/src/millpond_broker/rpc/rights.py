@@ -41,10 +41,10 @@ class Unless(NamedTuple):
 class WhenReadOnly(enum.Enum):
     """What a cluster that takes no writes does with the calls of a method (rule M1)."""
 
-    REFUSED = "refused"
+    REFUSED = "rejected"
     """Unless a standby gets the call from its mirror. This is the default, so that no write is overlooked."""
     SERVED = "served"
-    PARTLY = "refuses what is new"
+    PARTLY = "rejects new writes"
     """The call's reads and retries are served. Whatever would store something new checks the role itself."""
 
 

@@ -551,7 +551,7 @@ def _explain_queue_state(queue: QueueListing, state: State, listed: Listed, know
     if state == "waiting":
         return f"attempt {listed.failures + 1} begins at {_format_time(listed.due)}"
     if state == "dead":
-        return "it has failed for good; a redrive hands it out again"
+        return "it failed permanently; a redrive redelivers it"
     if queue.settings.paused:
         return "the queue is paused"
     if not known.workers:
