@@ -68,6 +68,17 @@ def test_a_repeated_member_starts_the_body_neither_early_nor_again(app):
     assert bodies(app) == [[0, 1, 2]]
 
 
+def test_the_size_of_a_nested_group_does_not_start_the_body_early(app):
+    inner = app.GroupResult("inner", [app.AsyncResult("id0"), app.AsyncResult("id1")])
+    app.backend.apply_chord(("g", [inner, app.AsyncResult("id2")]), None)
+    app.backend.set_chord_size("g", 2)  # from the worker that sends the nested group
+    report(app, 0)
+    report(app, 1)
+    app.backend.set_chord_size("g", 3)  # from the caller, before it sends the last member
+    report(app, 2)
+    assert bodies(app) == [[[0, 1], 2]]
+
+
 def test_a_caller_gets_the_exception_of_a_member_that_fails_while_it_waits(app, monkeypatch):
     backend, wait_for = app.backend, app.backend.wait_for
 

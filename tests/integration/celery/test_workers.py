@@ -27,6 +27,8 @@ def test_a_pool_without_processes_runs_tasks_and_acknowledges_them_all(with_work
     with with_worker(f"--pool={pool}", "--concurrency=3", "--without-mingle") as app:
         header = [task(app, "add", number, number) for number in range(30)]
         assert result(chord(header, task(app, "total"), app=app)) == 870
+        inner = chain(task(app, "echo", 1), group([task(app, "add", 1), task(app, "add", 2)], app=app))
+        assert result(chord([task(app, "echo", 0), inner], task(app, "echo"), app=app)) == [0, [2, 3]]
         assert list(ask(app).ping().values()) == [{"ok": "pong"}]
         block_until(lambda: not admin.describe_queue(*queue_of(app)).leased)  # a result precedes its ack
     queue = admin.describe_queue(*queue_of(app))

@@ -242,6 +242,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
             header.save(backend=self)
             shape = ensure_bytes(self.encode({"result": header.as_tuple()}))
             self._with_table(lambda table: self._chord(table, group_id).set_shape(shape))
+            # A nested group may report its own size and finish before Celery has sent the whole header.
+            self.set_chord_size(group_id, _count_tasks(header))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._with_table(lambda table: self._chord(table, group_id).set_size(chord_size))
@@ -300,6 +302,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
                 return node.get(timeout=self.app.conf.result_chord_join_timeout)
 
         return list(filled(result_from_tuple(self.decode(shape)["result"], self.app)))
+
+
+def _count_tasks(result: Any) -> int:
+    return sum(map(_count_tasks, result.results)) if isinstance(result, ResultSet) else 1
 
 
 def _chord_error(text: str, cause: BaseException) -> Exception:

@@ -65,7 +65,8 @@ class Chord:
         return next((each.value for each in self._table.get_many([self._shape_key, other_key]) if each), None)
 
     def set_size(self, size: int) -> None:
-        self._change(lambda old: old._replace(size=size))
+        """Keep the largest size. Celery also reports the size of each nested group under the chord's id."""
+        self._change(lambda old: old._replace(size=max(size, old.size or 0)))
 
     def add_member(self) -> None:
         self._change(lambda old: old._replace(added=old.added + 1))
