@@ -79,6 +79,15 @@ def test_the_size_of_a_nested_group_does_not_start_the_body_early(app):
     assert bodies(app) == [[[0, 1], 2]]
 
 
+def test_a_smaller_chord_can_reuse_the_id_of_one_whose_tasks_were_purged(app):
+    for size in (3, 2):
+        app.backend.apply_chord(("g", [app.AsyncResult(f"id{index}") for index in range(size)]), None)
+        app.backend.set_chord_size("g", size)
+    report(app, 0)
+    report(app, 1)
+    assert bodies(app) == [[0, 1]]
+
+
 def test_a_caller_gets_the_exception_of_a_member_that_fails_while_it_waits(app, monkeypatch):
     backend, wait_for = app.backend, app.backend.wait_for
 

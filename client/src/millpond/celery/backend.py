@@ -233,7 +233,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args
-        self._with_table(lambda table: self._chord(table, group_id).begin())
+        size = None
         # Members report one by one, so the shape of nested groups has to be stored. If `results` is a
         # generator, its shape is not known yet.
         if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
@@ -243,7 +243,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
             shape = ensure_bytes(self.encode({"result": header.as_tuple()}))
             self._with_table(lambda table: self._chord(table, group_id).set_shape(shape))
             # A nested group may report its own size and finish before Celery has sent the whole header.
-            self.set_chord_size(group_id, _count_tasks(header))
+            size = _count_tasks(header)
+        self._with_table(lambda table: self._chord(table, group_id).begin(size))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._with_table(lambda table: self._chord(table, group_id).set_size(chord_size))

@@ -47,10 +47,17 @@ class Chord:
         self._shape_key = key + b"/shape"
         self._ttl = ttl
 
-    def begin(self) -> None:
-        """Reset the counter if the chord has run before: a frozen signature keeps its id between runs."""
-        if self._read().is_done:
-            self._change(lambda old: _Counter(first=old.end, end=old.end) if old.is_done else old)
+    def begin(self, size: int | None) -> None:
+        """Start a run, with its size if that is known. A frozen signature keeps its id between runs, so this
+        replaces an earlier run's size, and resets the counter if that run is done.
+        """
+
+        def begun(old: _Counter) -> _Counter:
+            return _Counter(size, first=old.end, end=old.end) if old.is_done else old._replace(size=size)
+
+        counter = self._read()
+        if begun(counter) != counter:
+            self._change(begun)
 
     def set_shape(self, shape: bytes) -> None:
         """Store how the members are nested.
