@@ -1,7 +1,8 @@
 """Puts what a `JobInfo` knows into the order of time.
 
 An attempt with waits has several passes, and only the start of its last pass is stored. So an attempt begins
-with its first step, if that is earlier. Events of the same millisecond keep the order of their causes.
+with its first step, if that is earlier. An attempt whose worker died leaves no error, only a gap in the
+attempt numbers. Events of the same millisecond keep the order of their causes.
 """
 
 from __future__ import annotations
@@ -33,14 +34,16 @@ def timeline_of(job: JobInfo) -> tuple[JobEvent, ...]:
         first = job.errors[0]
         starts = [at for at in starts if at >= (first.started_at or first.at)]
 
+    failed = 0
     for error in job.errors:
         if error.started_at is not None:
-            events.append(_beginning(error.attempt, error.started_at, error.worker, starts))
+            events += _beginnings(failed, error.attempt, error.started_at, error.worker, starts)
         while of_steps and of_steps[0].at <= error.at:
             events.append(of_steps.popleft())
         events.append(_failure(error))
         starts = [at for at in starts if at > error.at]
-    events += [*_last_beginning(job, starts), *of_steps]
+        failed = max(failed, error.attempt)
+    events += [*_last_beginning(job, failed, starts), *of_steps]
     if job.finished_at is not None:
         events.append(JobEvent(job.finished_at, "failed for good" if job.state == "failed" else job.state))
     return tuple(sorted(events, key=_time_of))
@@ -66,21 +69,33 @@ def _due(job: JobInfo) -> Iterator[JobEvent]:
         yield JobEvent(job.due_at, "next attempt due" if is_retry else "due")
 
 
-def _beginning(attempt: int, last_pass_at: datetime, worker: str, step_starts: list[datetime]) -> JobEvent:
-    """Return the start of an attempt. The `worker` is that of its last pass, and is named only for that."""
+def _beginnings(
+    failed: int, attempt: int, last_pass_at: datetime, worker: str, step_starts: list[datetime]
+) -> Iterator[JobEvent]:
+    """Yield the start of an attempt, and of an interrupted one that came after attempt number `failed`.
+
+    The `worker` is that of the attempt's last pass, and is named only for that.
+    """
     at = min([last_pass_at, *step_starts])
-    where = f" on {worker}" if worker and at == last_pass_at else ""
-    return JobEvent(at, f"attempt {attempt} began{where}")
+    where = f" on {worker}" if worker else ""
+    if at == last_pass_at:
+        yield JobEvent(at, f"attempt {attempt} began{where}")
+        return
+    yield JobEvent(at, f"attempt {min(attempt, failed + 1)} began")
+    if attempt > failed + 1:
+        yield JobEvent(last_pass_at, f"attempt {attempt} ran{where}; attempt {attempt - 1} was interrupted")
 
 
-def _last_beginning(job: JobInfo, step_starts: list[datetime]) -> Iterator[JobEvent]:
+def _last_beginning(job: JobInfo, failed: int, step_starts: list[datetime]) -> Iterator[JobEvent]:
     """Yield the start of the attempt that has not failed, if one has begun."""
     is_running = job.state == "running"
     if job.started_at is not None and job.started_at not in [error.started_at for error in job.errors]:
-        yield _beginning(job.attempts, job.started_at, "" if is_running else job.worker, step_starts)
+        worker = "" if is_running else job.worker
+        yield from _beginnings(failed, job.attempts, job.started_at, worker, step_starts)
     elif step_starts and job.state != "failed":
         is_counted = is_running or job.is_final  # between its passes, an attempt is not
-        yield _beginning(job.attempts if is_counted else job.attempts + 1, min(step_starts), "", step_starts)
+        attempt = job.attempts if is_counted else job.attempts + 1
+        yield JobEvent(min(step_starts), f"attempt {min(attempt, failed + 1)} began")
 
 
 def _failure(error: JobError) -> JobEvent:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -51,6 +52,21 @@ def test_each_attempt_begins_before_its_steps_although_it_has_had_several_passes
         "began to wait for step 'travel'",
         "step 'travel' done",
         "done",
+    ]
+
+
+def test_steps_of_an_interrupted_attempt_are_not_shown_under_the_next_one(app):
+    @app.task
+    def order() -> None:
+        current().step("charge", int)
+        current().sleep("cool off", 60)
+
+    job = order.enqueue()
+    job.result()
+    info = replace(job.info(), attempts=2, worker="w2")  # a dead worker stores no error
+    assert [(event.at, event.what) for event in info.timeline if "attempt" in event.what] == [
+        (info.steps[0].started_at, "attempt 1 began"),
+        (info.started_at, "attempt 2 ran on w2; attempt 1 was interrupted"),
     ]
 
 
