@@ -141,7 +141,7 @@ clean: ## remove build output, environments and caches
 
 ##@ Containers
 
-up: ## start the Compose cluster; SECURE=1 adds TLS and tokens, PORT=n and PROJECT=name start another one
+up: ## start the Compose cluster (`millpond up` needs no Docker); SECURE=1 adds TLS and tokens, PORT=n and PROJECT=name start another one
 	@'$(PYTHON)' deploy/docker/cluster.py up $(CLUSTER) $(if $(NAMES),--names) $(if $(SECURE),--secure)
 
 down: ## stop the Compose cluster; VOLUMES=1 also deletes its data

@@ -171,7 +171,7 @@ def test_a_port_that_is_taken_is_one_line_with_whose_it_would_have_been(tmp_path
         line = refused(tmp_path, "--port", str(port - 11))
         assert not list(tmp_path.iterdir()), "nothing was made for a cluster that cannot start"
         assert refused(tmp_path, "--ephemeral", "--port", str(port - 11)) == line
-    assert f"127.0.0.1:{port}: is taken" in line
+    assert f"127.0.0.1:{port}: already in use" in line
     assert "(broker 2, for the other brokers)" in line
     assert "--port" in line
 

@@ -138,10 +138,15 @@ async def test_a_leader_that_does_not_answer_is_named() -> None:
             await producer.flush()
 
 
+@pytest.mark.parametrize(
+    ("host", "advice"), [("127.0.0.1", ""), ("localhost", ". To start a local cluster, run: millpond up")]
+)
 async def test_a_cluster_that_cannot_be_reached_is_told_before_the_client_gives_up(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, host: str, advice: str
 ) -> None:
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
+    port = free_ports(1)[0]
+    monkeypatch.setattr("millpond._transport.watch.DEFAULT_PORT", port)
+    nobody = f"{host}:{port}"
 
     async def connect() -> None:
         async with millpond.connect(nobody, timeout=60.0):
@@ -149,7 +154,8 @@ async def test_a_cluster_that_cannot_be_reached_is_told_before_the_client_gives_
 
     connecting = asyncio.create_task(connect())
     await until(lambda: bool(caplog.messages))
-    assert caplog.messages == [f"no broker could be reached: {nobody} (connection refused); trying again"]
+    reason = f"no broker could be reached: {nobody} (connection refused)"
+    assert caplog.messages == [f"{reason}; trying again{advice}"]
     assert not connecting.done()
     connecting.cancel()
     await asyncio.gather(connecting, return_exceptions=True)

@@ -20,6 +20,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from millpond._background import Tasks
+from millpond._core.addresses import DEFAULT_PORT
 from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure, may_be_balancer
 from millpond._core.retry import Backoff
 from millpond._streams.notices import ALIVE
@@ -138,7 +139,9 @@ class Watch:
         """Log once that callers wait for unreachable brokers, WARN_AFTER_SECONDS after that began."""
         if not self._is_warned and self._loop.time() - since >= WARN_AFTER_SECONDS:
             self._is_warned = True
-            _log.warning("%s; trying again", ClusterUnavailable(tried=tried))
+            is_not_started = tried == {f"localhost:{DEFAULT_PORT}": Unreached.REFUSED}
+            advice = ". To start a local cluster, run: millpond up" if is_not_started else ""
+            _log.warning("%s; trying again%s", ClusterUnavailable(tried=tried), advice)
 
     async def run(self) -> None:
         """Keep a watch open to some broker until cancelled."""

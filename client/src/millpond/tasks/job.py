@@ -450,7 +450,7 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
     Raises JobFailed if the job has ended without a result, and OperationTimeout if it has not ended.
     """
     if not status.is_final:
-        reason = "`job.info().why` or `millpond tasks show` says what it waits for"
+        reason = "is a worker running? `job.info().why` or `millpond tasks show` says what it waits for"
         if (last := status.last_error) is not None:
             reason = f"its last error is {last.type}: {last.message[:ERROR_CHARACTERS_MAX]}"
         timeout_s = app.session.seconds_of(timeout) or 0.0

@@ -58,7 +58,7 @@ def check_free(addresses: Sequence[Addresses], record: ClusterRecord) -> None:
         try:
             if not is_taken(address):
                 continue
-            why = "is taken"
+            why = "already in use"
         except OSError as error:
             why = f"cannot be used: {error.strerror}"
         if is_kept:
@@ -68,7 +68,8 @@ def check_free(addresses: Sequence[Addresses], record: ClusterRecord) -> None:
             )
         else:
             what_to_do = (
-                "stop the process that listens there, or choose other ports with --port (0: free ones)"
+                "stop the process that listens there (another `millpond up`, or the Compose cluster?),"
+                " or choose other ports with --port (0: free ones)"
             )
         raise InvalidConfig(key=address, reason=f"{why} (broker {number}, {PURPOSES[purpose]}); {what_to_do}")
 
