@@ -829,13 +829,15 @@ async def test_jobs_with_qos_0_are_dropped_only_while_their_memory_is_used_up(qu
     await sender.leave()
 
 
-async def test_workers_share_a_burst_evenly(queues, queue):
+@pytest.mark.parametrize("burst", [12, 4])
+async def test_workers_share_bursts_evenly(queues, queue, burst):
     sender = await created(queues, queue, order="none")
     workers = [Device(queues, f"w-{number}") for number in range(3)]
     for worker in workers:
         await worker.subscribe(f"$queue/{queue}")
-    await reasons(start_all(sender, queue, [b"job"] * 12))
-    await until(lambda: sum(worker.inbox.qsize() for worker in workers) == 12)
+    for sent in range(burst, 13, burst):
+        await reasons(start_all(sender, queue, [b"job"] * burst))
+        await until(lambda sent=sent: sum(worker.inbox.qsize() for worker in workers) == sent)
     assert [worker.inbox.qsize() for worker in workers] == [4, 4, 4]
     for worker in workers:
         await worker.leave()

@@ -340,6 +340,7 @@ class Source:
             if subscriber.room > 0:
                 subscriber.hold(messages.popleft())
                 served.append(subscriber)
+                turns[subscriber] = turns.pop(subscriber)  # it is also last in line for the next poll
         for subscriber, turn in turns.items():
             if subscriber.send_held() and subscriber not in self._reserved:
                 self._waiting[subscriber] = turn
