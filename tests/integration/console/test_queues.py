@@ -95,7 +95,7 @@ def test_each_state_has_its_list_and_awkward_data_stays_text(console, failing_qu
     console.check("queue-dead")
     rows(page, "ValueError").get_by_role("link").click()
     expect(page.get_by_label("Reason")).to_contain_text(f"{MARKUP} {FOREIGN} {LONG}")
-    expect(page.locator("main")).to_contain_text("failed for good")
+    expect(page.locator("main")).to_contain_text("failed permanently")
     expect(elements_from_markup(page)).to_have_count(0)
     console.check("queue-message")
     page.go_back()
