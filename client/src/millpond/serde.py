@@ -13,8 +13,9 @@ from base64 import b64encode
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
+from millpond._core.models import is_model
 from millpond._core.serdes import SerdeContext
-from millpond._core.typed_json import Json, is_model
+from millpond._core.typed_json import Json
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
 from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion

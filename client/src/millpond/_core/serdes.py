@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from millpond._core.models import is_model, takes_bytes
 from millpond._core.type_serdes import ModelUnion, Text, serde_of, underlying_type
-from millpond._core.typed_json import Json, is_model, takes_bytes
+from millpond._core.typed_json import Json
 from millpond.wire.record import NO_HEADERS, Headers
 
 T = TypeVar("T")

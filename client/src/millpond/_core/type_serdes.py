@@ -13,7 +13,8 @@ from enum import Enum
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
-from millpond._core.typed_json import Json, decode_strictly, is_model, takes_bytes
+from millpond._core.models import is_model, takes_bytes
+from millpond._core.typed_json import Json, decode_strictly
 from millpond.wire.errors import InvalidRecord
 
 TAG: Final = "@type"

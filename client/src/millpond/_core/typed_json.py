@@ -6,24 +6,21 @@ Each is imported when it is first needed.
 
 from __future__ import annotations
 
-import inspect
-import math
-import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from typing import Any, Final, Generic, TypeVar, overload
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
+from millpond._core.models import is_model as is_model
+from millpond._core.models import is_pydantic
 from millpond._core.plain_values import PlainTests
+from millpond._core.round_trips import check_no_set, check_nothing_lost, check_same_classes, non_finite_floats
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import unknown_field
 from millpond.wire.errors import InvalidRecord
 
 T = TypeVar("T")
-
-_CONTAINER: Final = re.compile(r"\b(?!Optional|Union|InitVar|Annotated)\w+\[.*\]")
-_ALLOWS_BYTES: Final = re.compile(r"\b(bytes|bytearray|memoryview|Buffer|Any|object|_empty)\b")
 
 
 class Json(Generic[T]):
@@ -118,16 +115,16 @@ class Json(Generic[T]):
             read = self._load(data)
             is_equal = _are_equal(read, value)
             if not is_equal:
-                _check_nothing_lost(value, read, "$")
+                check_nothing_lost(value, read, "$")
                 if self._needs_pydantic:
-                    _check_same_classes(value, read, "$")
+                    check_same_classes(value, read, "$")
             if b"[" in data and getattr(ctx, "field", None) == "key":
-                _check_no_set(value, "$")
+                check_no_set(value, "$")
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             reason = str(error)
             if "input_value=None" in reason:  # Pydantic writes NaN and infinity as null
                 with suppress(RecursionError):
-                    reason = next(_non_finite_floats(value, "$"), reason)
+                    reason = next(non_finite_floats(value, "$"), reason)
             raise InvalidRecord(reason=f"the value does not fit {self._name}: {reason}") from None
         return data, read, is_equal
 
@@ -174,112 +171,6 @@ def decode_strictly(converter: Json[T], data: bytes) -> T:
     if data.startswith((b"{", b"[")):
         converter._check_all_read(data, value)  # noqa: SLF001 - not for the users of the class
     return value
-
-
-def is_model(kind: object) -> bool:
-    """Whether this is the class of a dataclass, a Pydantic model or a msgspec struct."""
-    kind = getattr(kind, "__origin__", kind)  # `Page[Order]`
-    marks = ("__dataclass_fields__", "__struct_fields__", "__pydantic_validator__")
-    return isinstance(kind, type) and any(hasattr(kind, mark) for mark in marks)
-
-
-def takes_bytes(model: Any) -> bool:
-    """Whether a model's constructor takes bytes as its only argument, which makes it a deserializer."""
-    model = getattr(model, "__origin__", model)
-    try:
-        signature = inspect.signature(model)
-        (name,) = signature.bind(b"").arguments
-    except (TypeError, ValueError):
-        return False
-    with suppress(NameError):  # the annotation then stays text
-        signature = inspect.signature(model, eval_str=True)
-    annotation = signature.parameters[name].annotation
-    if name == "root" and getattr(model, "__pydantic_root_model__", False):
-        annotation = model.model_fields[name].annotation
-        if annotation is str:
-            return True  # Pydantic decodes bytes that are given for a str
-    return _ALLOWS_BYTES.search(_CONTAINER.sub("", str(annotation))) is not None
-
-
-def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
-    """Raise TypeError or ValueError if a reader would miss a part of `sent`. `read` is what its JSON decodes
-    to. Another form, such as a list for a tuple, is no loss, nor is a change by the model's own validators.
-    """
-    if read is None and isinstance(sent, float) and not math.isfinite(sent):
-        raise ValueError(f"JSON has no {sent} - at `{path}`")
-    if hasattr(sent, "get_secret_value") and hasattr(read, "get_secret_value") and sent != read:
-        raise ValueError(f"a secret is written as asterisks unless it has a serializer - at `{path}`")
-    if hasattr(sent, "model_fields_set") and hasattr(read, "model_fields_set"):
-        _check_pydantic_fields(sent, read, path)
-    sent_parts = _parts_of(sent)
-    read_parts = _parts_of(read)
-    for name, part in sent_parts.items():
-        if name in read_parts:
-            _check_nothing_lost(part, read_parts[name], f"{path}.{name}")
-
-
-def _non_finite_floats(value: Any, path: str) -> Iterator[str]:
-    """Yield an error message for each NaN or infinity in a value."""
-    if isinstance(value, float) and not math.isfinite(value):
-        yield f"JSON has no {value} - at `{path}`"
-    for name, part in _parts_of(value).items():
-        yield from _non_finite_floats(part, f"{path}.{name}")
-
-
-def _check_same_classes(sent: Any, read: Any, path: str) -> None:
-    """Raise TypeError for what Pydantic takes but changes: an iterator, or a class with a twin in a union."""
-    if isinstance(read, Iterator):
-        raise TypeError(f"an iterator can be read only once; use a list - at `{path}`")
-    if is_model(type(sent)) and is_model(type(read)) and not isinstance(sent, type(read)):
-        names = f"{type(sent).__name__} would be read as {type(read).__name__}"
-        raise TypeError(f"{names}; give the union a discriminator - at `{path}`")
-    read_parts = _parts_of(read)
-    for name, part in _parts_of(sent).items():
-        if name in read_parts:
-            _check_same_classes(part, read_parts[name], f"{path}.{name}")
-
-
-def _check_pydantic_fields(sent: Any, read: Any, path: str) -> None:
-    if not (isinstance(sent, type(read)) or isinstance(read, type(sent))):
-        names = f"{type(sent).__name__} would be read as {type(read).__name__}"
-        raise TypeError(f"{names}; give the union a discriminator - at `{path}`")
-    fields = type(sent).model_fields
-    for name in sorted({*fields, *sent.model_fields_set} - read.model_fields_set):
-        is_excluded = name in fields and (fields[name].exclude or getattr(fields[name], "exclude_if", None))
-        if not is_excluded and getattr(sent, name) != getattr(read, name, None):
-            reason = "it belongs to a subclass, or is written under a name that is not read"
-            raise ValueError(f"a field would be lost: {reason} - at `{path}.{name}`")
-
-
-def _check_no_set(key: Any, path: str) -> None:
-    """Raise TypeError for a set: each process may order it differently, and so write another key."""
-    if isinstance(key, set | frozenset):
-        raise TypeError(f"a key cannot hold a set, whose order varies; use a sorted tuple - at `{path}`")
-    for name, part in _parts_of(key).items():
-        _check_no_set(part, f"{path}.{name}")
-
-
-def _parts_of(value: Any) -> Mapping[Any, Any]:
-    """Return the items or fields of a value, by key, index or name."""
-    if isinstance(value, Mapping):
-        return value
-    if isinstance(value, list | tuple):
-        return dict(enumerate(value))
-    # A set's items cannot be paired by position. The only loss to find is a NaN or infinity that became None.
-    if isinstance(value, set | frozenset):
-        odd = [
-            each for each in value if each is None or (isinstance(each, float) and not math.isfinite(each))
-        ]
-        return {"item": max(odd, key=bool)} if odd else {}
-    names = getattr(value, "__dataclass_fields__", None) or getattr(value, "__struct_fields__", None)
-    if names is not None:
-        return {name: getattr(value, name) for name in names if hasattr(value, name)}
-    return vars(value) | (value.model_extra or {}) if hasattr(value, "model_fields_set") else {}
-
-
-def is_pydantic(kind: object) -> bool:
-    """Whether this is a class that Pydantic validates."""
-    return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
 
 
 def _has_hook(kind: object) -> bool:

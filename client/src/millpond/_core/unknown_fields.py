@@ -7,10 +7,11 @@ if the value's class declares it.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Collection, Mapping
 from itertools import zip_longest
 from typing import Any
+
+from millpond._core.models import json_names, pydantic_config
 
 
 def unknown_field(sent: Any, value: Any, again: Any, path: str = "$") -> str | None:
@@ -72,43 +73,13 @@ def _in_array(sent: list[Any], value: Any, again: list[Any], path: str) -> str |
 
 def _fields_of(value: Any) -> dict[str, Any] | None:
     """Return the fields of a model, by each name under which it reads them. None if it is not a model."""
-    kind = type(value)
-    if hasattr(kind, "__pydantic_validator__"):
-        names = _pydantic_names(kind)
-    elif hasattr(kind, "__struct_fields__"):
-        tag = kind.__struct_config__.tag_field
-        names = {} if tag is None else {tag: ""}
-        names.update(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
-    elif hasattr(kind, "__attrs_attrs__"):
-        names = {each.name: each.name for each in kind.__attrs_attrs__}
-    elif dataclasses.is_dataclass(kind):
-        names = {each.name: each.name for each in dataclasses.fields(kind)}
-    else:
-        return None
-    return {key: getattr(value, name, None) for key, name in names.items()}
-
-
-def _pydantic_names(kind: Any) -> dict[str, str]:
-    names: dict[str, str] = {}
-    config = _pydantic_config(kind)
-    fields = kind.model_fields if hasattr(kind, "model_fields") else kind.__pydantic_fields__
-    for name, field in fields.items():
-        alias = field.validation_alias or name
-        for choice in getattr(alias, "choices", [alias]):
-            names |= {choice: name} if isinstance(choice, str) else {choice.path[0]: ""}
-        if config.get("populate_by_name") or config.get("validate_by_name"):
-            names[name] = name
-    return names
-
-
-def _pydantic_config(kind: type) -> Mapping[str, Any]:
-    name = "model_config" if hasattr(kind, "model_fields_set") else "__pydantic_config__"
-    return getattr(kind, name, {})
+    names = json_names(type(value))
+    return None if names is None else {key: getattr(value, name, None) for key, name in names.items()}
 
 
 def _opts_out(value: Any) -> bool:
     """Whether a model says that it accepts unknown fields. Pydantic's default to ignore them does not count:
     its configuration has `extra` only if the program has set it.
     """
-    extra = _pydantic_config(type(value)).get("extra")
+    extra = pydantic_config(type(value)).get("extra")
     return extra in ("ignore", "allow") or getattr(value, "__unknown_fields__", None) == "ignore"

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from millpond._core.typed_json import Json, is_model
+from millpond._core.models import is_model
+from millpond._core.typed_json import Json
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
 from millpond.wire.as_dict import AsDict, dict_of

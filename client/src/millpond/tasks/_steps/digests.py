@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, json
 
-from millpond._core.typed_json import is_pydantic
+from millpond._core.models import is_pydantic
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.history import digest_of
 from millpond.tasks.task import Task

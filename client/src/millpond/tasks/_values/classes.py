@@ -19,8 +19,8 @@ import msgspec.inspect
 from msgspec import Raw, Struct, json
 
 from millpond._core.arrays import is_numpy, to_plain
+from millpond._core.models import is_model, is_pydantic
 from millpond._core.strings import is_string_like, plain_string
-from millpond._core.typed_json import is_model, is_pydantic
 from millpond.tasks._values.annotations import converter_of
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)
