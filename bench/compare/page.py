@@ -17,6 +17,7 @@ from bench.compare.settings import SETTINGS, SYNC_MS, WORKS, Setting
 from bench.compare.systems import OURS, PEERS
 from bench.other_load import CORES_MAX
 from bench.targets import two_digits
+from tests.support.history import RELEASED
 
 PAGE: Final = Path(__file__).parents[2] / "docs/about/benchmarks.md"
 README: Final = Path(__file__).parents[2] / "README.md"
@@ -35,7 +36,7 @@ KEYED: Final = tuple(name for name, work in WORKS.items() if work.partitions)
 KEYED_COLUMNS: Final = {
     OURS: OURS,
     "gRPC only": "millpond, gRPC only",
-    "earlier": "previous release",
+    "earlier": f"release `{RELEASED[-1]}`",
     "Kafka": "Kafka, `flush.messages=1`",
     "Kafka unsynced": "Kafka, not synced",
 }

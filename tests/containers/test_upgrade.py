@@ -4,13 +4,13 @@ import pytest
 
 import millpond.sync
 from tests.containers.project import BOOTSTRAP, SECONDS_MAX, checked_writes
-from tests.support.history import SOURCES, extract_source
+from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.recipes import recipe
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(2 * SECONDS_MAX)
 
-RELEASE = "18d11c713"
+RELEASE = RELEASED[-1]
 READ = "python -m millpond consume before --no-follow"
 SECRET = "docker compose exec broker-1 sh -c 'sha256sum < $MILLPOND_CLUSTER__SECRET_FILE'"
 SECURE_FILES = "docker-compose.yml:deploy/docker/secure.yml"

@@ -7,14 +7,16 @@ import sys
 
 import pytest
 
+from millpond._definitions import state
+from millpond.errors import UnsupportedFormat
 from millpond.testing import LocalCluster
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE
+from millpond_broker.core.metadata.commands import DEFINITIONS_LEVEL, FEATURE_LEVEL, HOLD_VARIABLE
 from tests.integration.stored.archives import check, extracted
 from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import until
 from tests.upgrade.cluster import UpgradedCluster
 
-RELEASE, LEVEL = "18d11c713", 23
+RELEASE, LEVEL = RELEASED[-1], 24
 
 
 @pytest.fixture(scope="module")
@@ -80,9 +82,10 @@ async def test_every_release_refuses_the_directories_of_a_new_cluster(tmp_path):
         await cluster.aio.stop(0)
         for broker in 1, 2, 3:
             cluster.kill(broker)
-        for number, release in enumerate(RELEASED[: RELEASED.index(RELEASE) + 1]):
+        for number, release in enumerate(RELEASED):
             extract_source(release, tmp_path / release)
-            await assert_refused(homes[number % 4], "layout 4", code=tmp_path / release)
+            reason = "layout 4" if number < RELEASED.index("b2b714877") else f"feature level {FEATURE_LEVEL}"
+            await assert_refused(homes[number % 4], reason, code=tmp_path / release)
 
 
 @pytest.mark.parametrize("brokers", [1, 3])
@@ -114,7 +117,10 @@ async def test_after_the_rise_a_backup_leads_back(released, tmp_path):
         await check(client, expected)
 
 
-async def test_the_released_commands_export_and_apply_after_the_rise(released, tmp_path):
+@pytest.mark.parametrize("release", RELEASED[RELEASED.index("18d11c713") :])
+async def test_the_released_commands_export_and_apply_after_the_rise(release, tmp_path):
+    released = tmp_path / release
+    extract_source(release, released)
     async with LocalCluster() as cluster, cluster.client() as client:
         await client.admin.create_topic("orders", partitions=5)
         exported = await command("export", "-b", cluster.bootstrap, code=released)
@@ -123,3 +129,13 @@ async def test_the_released_commands_export_and_apply_after_the_rise(released, t
         applied = await command("apply", tmp_path / "topics.yaml", "-b", cluster.bootstrap, code=released)
         assert applied.returncode == 0, applied.stderr
         assert len((await client.admin.describe_topic("invoices")).partitions) == 5
+
+
+async def test_export_rejects_a_later_level_only_for_its_settings(monkeypatch):
+    async with LocalCluster() as cluster, cluster.client() as client:
+        await until(lambda: client.connection.view.feature_level == FEATURE_LEVEL)
+        monkeypatch.setattr(state, "FEATURE_LEVEL", DEFINITIONS_LEVEL)
+        assert (await state.fetch(client)).image.feature_level == DEFINITIONS_LEVEL
+        monkeypatch.setattr(state, "FEATURE_LEVEL", DEFINITIONS_LEVEL - 1)
+        with pytest.raises(UnsupportedFormat):
+            await state.fetch(client)

@@ -18,7 +18,7 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
-from millpond_broker.core.metadata.commands import DEFINITIONS_LEVEL
+from millpond_broker.core.metadata.commands import DEFINITIONS_LEVEL, EXACT_LEVEL_MAX
 from millpond_broker.core.metadata.incarnations import start_number
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
@@ -75,6 +75,7 @@ def cluster_metadata(
     image: MetadataImage, topics: Iterable[TopicImage], batch_bytes_max: int, told_by: int
 ) -> metadata_pb2.ClusterMetadata:
     """Build the metadata message with the given topics. `told_by` is the id of the sending broker."""
+    definitions_level = _definitions_level(image)
     return metadata_pb2.ClusterMetadata(
         cluster_id=image.cluster_id or b"",
         version=image.version,
@@ -85,8 +86,9 @@ def cluster_metadata(
         topics=[topic_message(topic, image.feature_level) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
-        feature_level=_definitions_level(image),
-        exact_feature_level=image.feature_level,
+        feature_level=definitions_level,
+        exact_feature_level=max(definitions_level, min(image.feature_level, EXACT_LEVEL_MAX)),
+        current_feature_level=image.feature_level,
     )
 
 

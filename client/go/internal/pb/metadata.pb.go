@@ -291,16 +291,20 @@ type ClusterMetadata struct {
 	// cluster's name determines which partition of an internal topic holds a group or a scheduled message.
 	Tenant string `protobuf:"bytes,11,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// The cluster's feature level, which says what all its brokers support. 0: the responding broker is too old
-	// to report it, so the level is 8 at most. A level above 23 is reported as 23; see `exact_feature_level`.
+	// to report it, so the level is 8 at most. Above 23, this is only the level that a tool must support to read
+	// all the settings in use; see `current_feature_level`.
 	FeatureLevel uint32 `protobuf:"varint,12,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// The cluster's time in ms since 1970. 0: the responding broker is too old to report it.
 	NowMs int64 `protobuf:"varint,13,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
 	// Whether the responding broker is configured to keep the feature level from rising. Set only by Describe.
 	HoldsFeatureLevel bool `protobuf:"varint,14,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
-	// The cluster's feature level, without that cap. 0: the responding broker is older, so use `feature_level`.
+	// Like `feature_level`, but exact up to 24. 0: the responding broker is older, so use `feature_level`.
 	ExactFeatureLevel uint32 `protobuf:"varint,15,opt,name=exact_feature_level,json=exactFeatureLevel,proto3" json:"exact_feature_level,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The cluster's feature level, never capped. Clients must accept a level that they do not know.
+	// 0: the responding broker is older, so use `exact_feature_level`.
+	CurrentFeatureLevel uint32 `protobuf:"varint,16,opt,name=current_feature_level,json=currentFeatureLevel,proto3" json:"current_feature_level,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ClusterMetadata) Reset() {
@@ -434,6 +438,13 @@ func (x *ClusterMetadata) GetHoldsFeatureLevel() bool {
 func (x *ClusterMetadata) GetExactFeatureLevel() uint32 {
 	if x != nil {
 		return x.ExactFeatureLevel
+	}
+	return 0
+}
+
+func (x *ClusterMetadata) GetCurrentFeatureLevel() uint32 {
+	if x != nil {
+		return x.CurrentFeatureLevel
 	}
 	return 0
 }
@@ -891,7 +902,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x0fDescribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"'\n" +
 	"\fWatchRequest\x12\x17\n" +
-	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xb2\x04\n" +
+	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xe6\x04\n" +
 	"\x0fClusterMetadata\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -911,7 +922,8 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\rfeature_level\x18\f \x01(\rR\ffeatureLevel\x12\x15\n" +
 	"\x06now_ms\x18\r \x01(\x03R\x05nowMs\x12.\n" +
 	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\x12.\n" +
-	"\x13exact_feature_level\x18\x0f \x01(\rR\x11exactFeatureLevel\"Q\n" +
+	"\x13exact_feature_level\x18\x0f \x01(\rR\x11exactFeatureLevel\x122\n" +
+	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevel\"Q\n" +
 	"\aTrouble\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1e\n" +

@@ -114,6 +114,7 @@ class ClusterUpdate(NamedTuple):
     batch_bytes_max: int
     tenant: str = ""
     feature_level: int = 0
+    definitions_level: int = 0
 
 
 class _Topics(dict[str, TopicView]):
@@ -139,6 +140,8 @@ class ClusterView(NamedTuple):
     """The tenant of this client. Brokers prefix the names of its topics and groups: see `full_name`."""
     feature_level: int = 0
     """What all brokers support. It is 0 if the broker that was asked is too old to report it."""
+    definitions_level: int = 0
+    """The feature level that a client must support to understand all the settings in use."""
 
     def updated(self, update: ClusterUpdate) -> ClusterView:
         """Return the view after `update`. An update with an older version of the same cluster is ignored.
@@ -164,6 +167,7 @@ class ClusterView(NamedTuple):
             batch_bytes_max=update.batch_bytes_max or BATCH_BYTES_MAX_DEFAULT,
             tenant=update.tenant,
             feature_level=update.feature_level,
+            definitions_level=update.definitions_level,
         )
 
     def full_name(self, name: str) -> str:

@@ -51,7 +51,7 @@ async def fetch(client: Client) -> State:
         stored = await read_metadata(connection, connection.deadline(None))
     except UnsupportedFormat:
         raise UnsupportedFormat(what="these brokers are too old for this; upgrade them first") from None
-    if connection.view.feature_level > FEATURE_LEVEL:
+    if connection.view.definitions_level > FEATURE_LEVEL:
         raise UnsupportedFormat(what="the brokers have settings that this version lacks; upgrade it")
     image = _image_of(stored, connection.view)
     of_mqtt: set[str] = set()
@@ -128,7 +128,7 @@ def _image_of(stored: Stored, view: ClusterView) -> MetadataImage:
     }
     requests = stored.requests
     image = MetadataImage(
-        feature_level=view.feature_level,
+        feature_level=min(view.feature_level, FEATURE_LEVEL),
         brokers=brokers,
         queue_defaults={
             each["pattern"]: _parsed(each.get("settings", {})) for each in requests.get("queue_defaults", ())

@@ -181,5 +181,11 @@ def update_of(update: metadata_pb2.MetadataUpdate, *, whole: bool) -> ClusterUpd
         tuple(update.removed_topic_ids),
         changed.batch_bytes_max,
         changed.tenant,
-        changed.exact_feature_level or changed.feature_level,
+        feature_level_of(changed),
+        changed.feature_level,
     )
+
+
+def feature_level_of(metadata: metadata_pb2.ClusterMetadata) -> int:
+    """Return the cluster's feature level, from the newest field that the broker has set."""
+    return metadata.current_feature_level or metadata.exact_feature_level or metadata.feature_level

@@ -19,7 +19,7 @@ from millpond_broker.core.access.credentials import IssuerSettings, Provider
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 24
+FEATURE_LEVEL: Final = 25
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -67,6 +67,7 @@ next one. What each level adds:
 - 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
 - 24: data directories record the level, so that older versions refuse them; replication messages have rows;
   group members' hosts; an issuer's `match_client_id`.
+- 25: nothing yet.
 """
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
@@ -76,6 +77,8 @@ FIRST_RECORDED_LEVEL: Final = 24
 DEFINITIONS_LEVEL: Final = 23
 """The level that released clients are told, unless a later setting is in use. Their `millpond apply` and
 `export` reject a level that they do not know."""
+EXACT_LEVEL_MAX: Final = 24
+"""The same for the release that reads the level from `exact_feature_level`."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2
