@@ -31,7 +31,8 @@ type Message struct {
 	IsRedriven bool
 }
 
-// ID is the same at every attempt, and in every language.
+// ID is the topic, partition and offset, which are the same at every attempt and in every language. A restored
+// or recreated topic reuses them, so deduplicate by an ID that the producer has put in the message.
 func (m *Message) ID() string { return fmt.Sprintf("%s-%d-%d", m.Topic, m.Partition, m.Offset) }
 
 // A Handler does a message's work. With nil the message is done. After an error or a panic it is retried, and

@@ -46,7 +46,7 @@ class Received(Record[bytes | None, bytes | None]):
 
     @property
     def id(self) -> str:
-        """The id of the message, which is the same at every attempt."""
+        """The topic, partition and offset. Like `Message.id`, it is not safe for deduplication."""
         return f"{self.topic}-{self.partition}-{self.offset}"
 
 

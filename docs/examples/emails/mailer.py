@@ -20,7 +20,7 @@ def welcome(message: millpond.Message[bytes, Any]) -> None:
     mail["From"] = "shop@example.com"
     mail["To"] = customer["email"]
     mail["Subject"] = "Welcome"
-    mail["Message-ID"] = f"<{message.id}@example.com>"  # the same at every attempt
+    mail["Message-ID"] = f"<{customer['signup']}@example.com>"  # the producer's ID for this signup
     mail.set_content(f"Dear {customer['name']},\n\nwelcome to our shop!\n")
     with smtplib.SMTP(SERVER, int(PORT), timeout=10) as smtp:
         smtp.send_message(mail)

@@ -35,8 +35,11 @@ async def ingest(request: Request) -> Response:
     try:
         measurement = json.loads(body)
         float(measurement["value"]), str(measurement["name"])
+        is_valid = isinstance(measurement["id"], str) and measurement["id"] != ""
     except (ValueError, KeyError, TypeError):
-        return JSONResponse({"error": 'send {"name": "cpu", "value": 0.5}'}, 400)
+        is_valid = False
+    if not is_valid:
+        return JSONResponse({"error": 'send {"id": "a new UUID", "name": "cpu", "value": 0.5}'}, 400)
     ack = await request.state.producer.send(TOPIC, body, key=device.encode())
     return JSONResponse({"partition": ack.partition, "offset": ack.offset}, 201)
 

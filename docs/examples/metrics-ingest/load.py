@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,7 +21,8 @@ def device(number: int, count: int) -> list[str]:
     answers = []
     connection = http.client.HTTPConnection(ADDRESS, timeout=15)
     for value in range(count):
-        body = json.dumps({"name": "counter", "value": value})
+        measurement = {"id": str(uuid.uuid4()), "name": "counter", "value": value}
+        body = json.dumps(measurement)  # every retry has the same ID
         while True:
             try:
                 connection.request("POST", "/metrics", body, headers)
@@ -31,7 +33,7 @@ def device(number: int, count: int) -> list[str]:
                 time.sleep(0.2)
                 continue
             if answer.status == 201:
-                answers.append(json.dumps({"device": f"device-{number}", "value": value, **json.loads(text)}))
+                answers.append(json.dumps({"device": f"device-{number}", **measurement, **json.loads(text)}))
                 break
             time.sleep(float(answer.headers.get("Retry-After", 1)))
     connection.close()

@@ -9,22 +9,15 @@ from contextlib import closing
 import millpond
 
 TABLE = """CREATE TABLE IF NOT EXISTS metrics (
-    partition INTEGER, offset INTEGER, device TEXT, name TEXT, value REAL, at INTEGER,
-    PRIMARY KEY (partition, offset))"""
+    device TEXT, id TEXT, name TEXT, value REAL, at INTEGER,
+    PRIMARY KEY (device, id))"""
 
 
 def row(record: millpond.Record[bytes | None, bytes | None]) -> tuple[object, ...]:
     """What the table holds of a record."""
     measurement = json.loads(record.value or b"{}")
     device = (record.key or b"").decode()
-    return (
-        record.partition,
-        record.offset,
-        device,
-        measurement["name"],
-        measurement["value"],
-        record.timestamp,
-    )
+    return device, measurement["id"], measurement["name"], measurement["value"], record.timestamp
 
 
 async def main(*, once: bool) -> None:
@@ -36,9 +29,9 @@ async def main(*, once: bool) -> None:
             async with reading as consumer:
                 while not consumer.finished:
                     records = await consumer.poll(max_records=1000)
-                    with database:  # one transaction; a record that comes again is there already
+                    with database:  # one transaction; the primary key discards duplicates
                         database.executemany(
-                            "INSERT OR IGNORE INTO metrics VALUES (?, ?, ?, ?, ?, ?)", map(row, records)
+                            "INSERT OR IGNORE INTO metrics VALUES (?, ?, ?, ?, ?)", map(row, records)
                         )
                     await consumer.commit()  # only now: a crash before this line repeats the batch
 

@@ -116,8 +116,8 @@ def test_emails_that_failed_are_sent_once_the_program_is_fixed(example: Example,
     inbox, program = example.directory / "inbox.txt", example.directory / "mailer.py"
     sync_client.admin.create_topic("signups")
     with sync_client.producer() as producer:
-        producer.send("signups", b'{"email": "ann@example.com", "name": "Ann"}')
-        producer.send("signups", b'{"email": "bob@example.com"}')
+        producer.send("signups", b'{"signup": "s-1", "email": "ann@example.com", "name": "Ann"}')
+        producer.send("signups", b'{"signup": "s-2", "email": "bob@example.com"}')
     worker = ("-m", "millpond", "work", "signups", "mailer:welcome", "--group", "mailer", "--json")
     with example.running("inbox.py"):
         with example.running(*worker, "--retries", "0.1"):

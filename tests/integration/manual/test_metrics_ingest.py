@@ -60,12 +60,12 @@ class Site:
         except OSError:
             return 0, b"", {}
 
-    def stored(self) -> dict[tuple[int, int], tuple[str, float]]:
-        """What is in the database, by partition and offset, once all has been read."""
+    def stored(self) -> dict[tuple[str, str], float]:
+        """What is in the database, by device and ID, once all has been read."""
         assert self.start("store.py", "--once").wait(END_SECONDS) == 0
         with closing(sqlite3.connect(self.directory / "metrics.db")) as database:
-            rows = database.execute("SELECT partition, offset, device, value FROM metrics").fetchall()
-        return {(partition, offset): (device, value) for partition, offset, device, value in rows}
+            rows = database.execute("SELECT device, id, value FROM metrics").fetchall()
+        return {(device, its_id): value for device, its_id, value in rows}
 
 
 @pytest.fixture(scope="module")
@@ -103,20 +103,32 @@ def test_every_answered_measurement_is_stored_whatever_dies(site: Site) -> None:
     assert load.wait(END_SECONDS) == 0
     answers = [json.loads(line) for line in (site.directory / "answers.jsonl").read_text().splitlines()]
     assert len(answers) == COUNT
-    stored = site.stored()
-    for answer in answers:
-        assert stored[answer["partition"], answer["offset"]] == (answer["device"], answer["value"])
+    assert site.stored() == {(answer["device"], answer["id"]): answer["value"] for answer in answers}
 
 
 def test_a_full_disk_is_answered_with_503_until_there_is_space(site: Site) -> None:
-    measurement = b'{"name": "celsius", "value": 21.5}'
+    measurement = b'{"id": "small", "name": "celsius", "value": 21.5}'
     assert site.post(measurement)[0] == 201
     ballast = fill(site.directory / "cluster")
-    large = json.dumps({"name": "x" * 50_000, "value": 1}).encode()
+    large = json.dumps({"id": "large", "name": "x" * 50_000, "value": 1}).encode()
     status, _, headers = site.post(large)
     assert (status, headers.get("retry-after")) == (503, "2")
     ballast.unlink()
     until = time.monotonic() + END_SECONDS
     while site.post(large)[0] != 201:
         assert time.monotonic() < until
-    assert ("x", 21.5) in site.stored().values()
+    assert site.stored()["x", "small"] == 21.5
+    assert site.post(b'{"name": "celsius", "value": 21.5}')[0] == 400
+
+
+def test_a_recreated_topic_loses_no_measurement_and_a_resent_one_is_stored_once(tmp_path: Path) -> None:
+    shutil.copy(EXAMPLE / "store.py", tmp_path)
+    with LocalCluster() as cluster, cluster.sync_client() as client:
+        for ids in ("ab", "ccb"):
+            client.admin.create_topic("metrics", partitions=1)
+            with client.producer(value_serializer=dict) as producer:
+                for each in ids:
+                    producer.send("metrics", {"id": each, "name": "celsius", "value": 1}, key=b"x")
+            stored = Site(tmp_path, cluster).stored()
+            client.admin.delete_topic("metrics")
+    assert sorted(stored) == [("x", "a"), ("x", "b"), ("x", "c")]

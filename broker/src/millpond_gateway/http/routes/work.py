@@ -37,7 +37,9 @@ class Receive(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Received(Message, kw_only=True):
-    """A message to work on. `id` is the same at every attempt, and `receipt` settles this one."""
+    """A message to work on. `receipt` settles this attempt. `id` is the topic, partition and offset, which a
+    restored or recreated topic reuses, so deduplicate by an ID that the producer has put in the message.
+    """
 
     id: str
     attempt: int
