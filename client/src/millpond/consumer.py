@@ -37,6 +37,7 @@ from millpond._core.consumer.options import (
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading, RecordBatch
 from millpond._core.consumer.subscription import Start, Stop, Subscription, assign
+from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer
 from millpond._runtime.opening import Openable
@@ -533,7 +534,7 @@ class Consumer(Openable, Generic[K, V]):
             else:
                 offset = answer.of_time
             leader_epoch = answer.epoch_for(offset)
-        elif offset < 0:
+        elif (offset := checked_offset(offset, "offset")) < 0:
             raise ValueError(f"offset={offset} is negative")
         elif self._own_end is not None:
             self._own_end.resumes()

@@ -280,10 +280,11 @@ def test_reading_stops_before_an_offset_or_a_time(cli: Cli) -> None:
     assert consumed(cli, topic, "--partition", "0", "--from", printed) == b"3\n4\n5\n"
     assert consumed(cli, topic, "--partition", "0", "--until", printed, "--max-records", "2") == b"0\n1\n"
     # Seconds are an offset that no partition has, and the command says how they are written as a time.
-    assert "if you mean a time, write 1700000002000" in cli.refusal("consume", topic, "--from", "1700000002")
-    everything = cli.run("consume", topic, "--until", "1700000002")
-    assert everything.stdout.count(b"\n") == 8
-    assert b"if you mean a time, write --until 1700000002000" in everything.stderr
+    for number in ("1700000002", "1700000002000000"):
+        assert "2023-11-14T22:13:22Z" in cli.refusal("consume", topic, "--from", number)
+        everything = cli.run("consume", topic, "--until", number)
+        assert everything.stdout.count(b"\n") == 8
+        assert everything.stderr.count(b"2023-11-14T22:13:22Z") == 1
     assert "--until and --follow exclude each other" in cli.refusal(
         "consume", topic, "--follow", "--until", "3", status=2
     )

@@ -2,14 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Final
+from numbers import Real
+from typing import Final, cast
 
 _SECONDS: Final = range(1_100_000_000, 2**31 - 1)
 """The years 2004 to 2038. This leaves out the numbers that programs use for "the end": 10**9, 2**31 - 1."""
 _CLOCK_SKEW_SECONDS: Final = 60
 _DATES: Final = range(2004_01_01, 2100_01_01)
+
+
+def checked_offset(value: object, name: str) -> int:
+    """Return a whole number of any numeric type as an int, so that the checks for offsets apply to it.
+
+    Raises TypeError for anything else, such as the result of `time.time()`.
+    """
+    with suppress(TypeError, ValueError, OverflowError):
+        if isinstance(value, Real) and (offset := int(cast("float", value))) == value:
+            return offset
+    raise TypeError(f"{name}={value!r} is not an offset, which is a whole number")
+
+
+def stop_warning(stop: int, ends: Iterable[int]) -> str | None:
+    """Return a warning if the offset `stop` is past all the end offsets and looks like a time."""
+    if stop <= max(ends, default=0) or (time := time_resembling(stop)) is None:
+        return None
+    return (
+        f"stop={stop} is an offset past the end, so everything is read; to stop at {time}, use a datetime"
+    )
 
 
 def time_resembling(offset: int) -> str | None:

@@ -16,6 +16,7 @@ from datetime import datetime
 from typing import Any, Final, Literal
 
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
+from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
@@ -341,7 +342,8 @@ class Admin(
         await catch_up(self._connection, deadline)
         topic = await self._connection.topic(name, deadline)
         numbers = _checked_partitions(topic, None if partition is None else [partition])
-        if isinstance(before, int) and not isinstance(before, bool):
+        if not isinstance(before, str | datetime | bool):
+            before = checked_offset(before, "before")
             offsets = dict.fromkeys(numbers, before)
             # Brokers check a partition only after they have trimmed the earlier ones.
             if dry_run or len(numbers) > 1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
-from millpond._core.mistaken_times import is_future, time_resembling
+from millpond._core.mistaken_times import checked_offset, is_future, time_resembling
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
@@ -215,6 +216,8 @@ class GroupAdmin:
             raise TypeError("reset_offsets() takes exactly one of to= and shift=")
         if isinstance(to, str) and to not in ("beginning", "end"):
             raise ValueError(f"the position must be 'beginning', 'end', an offset or a time, not {to!r}")
+        if not isinstance(to, str | datetime | None):
+            to = "end" if to == math.inf else checked_offset(to, "to")
         if is_reserved_name(topic):
             raise InvalidRequest(reason=f"groups do not read {topic}, which is internal")
         deadline = self._connection.deadline(timeout)

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from millpond.cli.values import as_time
+from millpond._core.mistaken_times import time_resembling
 from millpond.wire import errors
 
 _KEY: Final = "millpond.given"
@@ -122,7 +122,7 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
     hint = next((text for kind, text in HINTS.items() if isinstance(error, kind)), None)
     if hint is None:
         return str(error)
-    if isinstance(error, errors.OffsetOutOfRange) and (time := as_time(error.offset)):
+    if isinstance(error, errors.OffsetOutOfRange) and (time := time_resembling(error.offset)):
         hint = f"if you mean a time, write {time}"
     if isinstance(error, errors.Forbidden) and error.operation == "describe":
         hint += " {principal} view {resource}"  # no rule names `describe`

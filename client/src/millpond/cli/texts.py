@@ -20,6 +20,8 @@ _UNITS: Final = {
 }
 _AGO: Final = re.compile(r"-(?:(?:\d{1,18})(?:ms|[wdhms]))+", re.ASCII)
 _SPAN: Final = re.compile(r"(\d+)(ms|[wdhms])", re.ASCII)
+_LONG_NUMBER: Final = re.compile(r"1\d{9,}(?:[.,]\d*)?", re.ASCII)
+"""A Unix time in any unit. `fromisoformat` would read 1801011200123.0 as a time in the year 1801."""
 LEVELS: Final = ("debug", "info", "warning", "error")
 PORT_MAX: Final = 65_535
 
@@ -32,6 +34,8 @@ def time_of(text: str, now: datetime) -> datetime:
             return now - sum(spans, timedelta())
         except OverflowError:
             raise ValueError(f"{text!r} is too long ago") from None
+    if _LONG_NUMBER.fullmatch(text):
+        raise ValueError(f"{text} is not a time; write whole milliseconds, or like 2026-11-21T08:00:00Z")
     try:
         time = datetime.fromisoformat(text)
         return time if time.tzinfo is not None else time.astimezone()

@@ -37,7 +37,6 @@ TIMES: Final = (
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NUMBER: Final = re.compile(r"\d*\.?\d+", re.ASCII)
-_DATE: Final = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])", re.ASCII)
 
 
 def seconds_of(text: str, what: str = "delay") -> float:
@@ -99,16 +98,6 @@ def position_of(text: str, words: Iterable[str], now: datetime) -> str | int | d
     except ValueError as error:
         choices = ", ".join([*words, "an offset"])
         raise ValueError(f"{error}; also possible: {choices}") from None
-
-
-def as_time(offset: int) -> str | None:
-    """Return how to write an offset as a time, if it looks like seconds since 1970 or a date."""
-    digits = str(offset)
-    if len(digits) == 10:
-        return f"{digits}000"
-    if not _DATE.fullmatch(digits):
-        return None
-    return f"{digits[:4]}-{digits[4:6]}-{digits[6:]}"
 
 
 def position(

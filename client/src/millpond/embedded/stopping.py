@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.subscription import Stop
+from millpond._core.mistaken_times import stop_warning
 from millpond.embedded.partition import RawRecord
 from millpond.wire.timestamps import milliseconds
+
+_logger: Final = logging.getLogger("millpond.embedded")
 
 
 class Stops:
     """The option `stop`, and the end offset that each partition had when the iteration was requested."""
 
     def __init__(self, stop: Stop, ends: Sequence[int]) -> None:
+        if isinstance(stop, int) and (warning := stop_warning(stop, ends)):
+            _logger.warning(warning)
         self._offsets = [min(stop, end) for end in ends] if isinstance(stop, int) else ends
         self._at_ms = milliseconds(stop) if isinstance(stop, datetime) else math.inf
 

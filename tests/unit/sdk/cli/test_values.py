@@ -8,9 +8,10 @@ from datetime import UTC, datetime, timedelta, timezone
 import click
 import pytest
 
+from millpond._core.mistaken_times import time_resembling
 from millpond.cli.commands.consume import outage_timeout_s
 from millpond.cli.session import CommonOptions
-from millpond.cli.values import as_time, headers_of, position_of, separator_of, settings_of, time_of
+from millpond.cli.values import headers_of, position_of, separator_of, settings_of, time_of
 from millpond.cli.worker_options import WORKER_OPTIONS
 
 NOW = datetime(2026, 11, 21, 12, 0, tzinfo=UTC)
@@ -86,9 +87,9 @@ def test_any_other_position_is_refused(text: str) -> None:
 
 
 def test_a_number_that_looks_like_a_time_is_shown_as_one() -> None:
-    assert as_time(1_797_951_241) == "1797951241000"
-    assert as_time(20_261_121) == "2026-11-21"
-    assert [as_time(offset) for offset in (0, 400, 12_345_678, 20_261_321, 123_456_789)] == [None] * 5
+    assert time_resembling(1_797_951_241) == "2026-12-22T14:54:01Z"
+    assert time_resembling(20_261_121) == "2026-11-21"
+    assert [time_resembling(offset) for offset in (0, 400, 12_345_678, 20_261_321, 123_456_789)] == [None] * 5
 
 
 def test_the_refusal_of_a_position_names_the_words_that_would_do() -> None:

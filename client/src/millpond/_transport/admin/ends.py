@@ -8,11 +8,13 @@ behind an open transaction in another partition. So `find_ends` waits for open t
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
 from millpond._core.consumer.subscription import Stop
+from millpond._core.mistaken_times import stop_warning
 from millpond._core.retry import Deadline
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
@@ -20,6 +22,8 @@ from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
+
+_log: Final = logging.getLogger("millpond")
 
 OPEN_SECONDS: Final = 5.0
 """How long to wait for an open transaction that blocks only its own records. The wait is short, because the
@@ -95,6 +99,8 @@ async def stop_offsets(
         found = await list_offsets(connection, timed, with_time_for_one_attempt(connection, deadline))
         return {key: min(found[key].of_time, end.high_watermark) for key, end in ends.items()}
     if isinstance(stop, int):
+        if warning := stop_warning(stop, (end.high_watermark for end in ends.values())):
+            _log.warning(warning)
         return {key: min(stop, end.high_watermark) for key, end in ends.items()}
     return {key: end.high_watermark for key, end in ends.items()}
 

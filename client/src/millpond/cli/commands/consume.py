@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
+from millpond._core.mistaken_times import time_resembling
 from millpond.cli.app import Command
 from millpond.cli.output import say
 from millpond.cli.records import FIELDS, Decoded, exact_bytes, json_lines, plain_lines, yaml_documents
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common_with, with_client
 from millpond.cli.streams import Sink
-from millpond.cli.values import TIMES, as_time, position
+from millpond.cli.values import TIMES, position
 
 if TYPE_CHECKING:
     from millpond import Client, Consumer, TopicPartition
@@ -166,10 +167,11 @@ def command(
 
     async def work(client: Client) -> None:
         lines = _with_decoding(client, formatter, decodes=not exact and "value" in (fields or FIELDS))
-        if isinstance(until, int) and (time := as_time(until)):
+        if isinstance(until, int) and (time := time_resembling(until)):
             highest = await client.admin.list_offsets(topic, at="end", partitions=partitions or None)
             if until > max(highest.values(), default=0):
                 say(f"millpond: {topic} ends before offset {until}; if you mean a time, write --until {time}")
+                options["stop"] = "end"  # reads the same records, without a second warning from the SDK
         ends: dict[TopicPartition, int] = {}
         if last is not None:
             ends = await _print_last(client, topic, partitions, last, lines=lines, sink=sink)
