@@ -86,7 +86,8 @@ class Transaction(Changes):
         """Acknowledge a message of a worker or of `client.receipts` as part of the transaction.
 
         If the transaction is aborted, the message is unsettled again: it can fail, or be acknowledged in the
-        next transaction. Raises InvalidRequest if it is settled already.
+        next transaction. Raises InvalidRequest if it is settled already. A message that failed to deserialize
+        is dead-lettered after the commit, unless its `error` was checked first.
 
         This manages some dozens of messages a second. For more, use `Producer.process`.
         """

@@ -22,6 +22,7 @@ from millpond._core.priorities import Priorities, weights_of
 from millpond._core.serdes import Deserializer
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
+from millpond._runner.polling import check_on_bad_record, checked_max_messages, readable_only
 from millpond._runner.running import RunOptions, validate_run_arguments
 from millpond._runner.termination import on_sigterm
 from millpond._runtime.opening import Openable
@@ -67,6 +68,7 @@ class WorkerArguments(TypedDict, total=False):
     start: Literal["beginning", "end"]
     stop: Literal["end"] | None
     priorities: Priorities | None
+    on_bad_record: Literal["deliver", "reject"]
 
 
 class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
@@ -100,6 +102,9 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
     priorities: the weight of each priority, by name, which sets its share while all priorities have messages;
         by default 50 critical, 25 high, 15 normal, 7 low, 3 background. With one name, or several, the worker
         takes only those priorities.
+    on_bad_record: what `poll` and iteration do with a message that fails to deserialize. "reject":
+        dead-letter it without returning it, as `run` always does. "deliver": return it as bytes, with `error`
+        set; acknowledging it without checking `error` dead-letters it.
 
     With `fair`, a new key may wait for one round, due retries together get half of the starts, and very quick
     jobs run more slowly. A priority that has had no turn for 30 seconds goes next. When a worker dies, up to
@@ -122,6 +127,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         start: Literal["beginning", "end"] = "beginning",
         stop: Literal["end"] | None = None,
         priorities: Priorities | None = None,
+        on_bad_record: Literal["deliver", "reject"] = "deliver",
         key_deserializer: Deserializer[K] | None = None,
         value_deserializer: Deserializer[V] | None = None,
     ) -> None:
@@ -134,6 +140,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             raise InvalidConfig(key="concurrency", reason=reason)
         _check_choice("order", order, ("none", "key", "strict"))
         _check_choice("start", start, ("beginning", "end"))
+        check_on_bad_record(on_bad_record)
         if stop not in (None, "end"):
             reason = f"{stop!r} is not None or 'end'; only a consumer stops at an offset or a time"
             raise InvalidConfig(key="stop", reason=reason)
@@ -169,8 +176,9 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         )
         if connection.telemetry.tracer is not None:
             self._source.take = traced(self._source.take, connection.telemetry.tracer, group)
-        # Saves a look-up for each message.
-        self._take = self._source.take
+        take = self._source.take
+        self._take = readable_only(take) if on_bad_record == "reject" else take
+        """Takes a message for `poll` or iteration. `run` gets invalid ones too, to reply to requests."""
         self._replies = Replies(lambda: Producer(connection)._opened())  # noqa: SLF001 - the equivalent of awaiting it
         self._part = WorkerPart(self.run, self._source.end)
         self._calls_since_yield = 0
@@ -306,18 +314,34 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         message = self._take()
         if message is None:
             await self
-            message = await self._source.next()
+            message = await self._source.next(self._take)
             if message is None:
                 raise StopAsyncIteration
         return message
 
-    async def poll(self, max_messages: int = 100, timeout: Duration = 1.0) -> list[Message[K, V]]:
-        """Return up to `max_messages` messages, waiting up to `timeout` seconds for the first one."""
+    async def poll(
+        self, max_messages: int | None = None, timeout: Duration = 1.0, *, min_records: int = 1
+    ) -> list[Message[K, V]]:
+        """Wait up to `timeout` seconds for `min_records` messages, and return those that are ready.
+
+        While the queue has a backlog, the call waits up to 0.1 seconds more to fill the batch, within its
+        timeout. If it is cancelled, the messages that it has collected return to the queue.
+
+        Args:
+            max_messages: The most messages to return; by default 100, or `min_records` if that is more.
+            timeout: Seconds to wait. The list may then be shorter than `min_records`, or empty.
+            min_records: How many messages to wait for. Other workers cannot get those already collected. In
+                an ordered queue, a batch has at most one message for each key.
+
+        Raises:
+            ValueError: `min_records` is less than 1, or more than `max_messages`.
+        """
+        max_messages = checked_max_messages(max_messages, min_records)
         timeout = in_seconds(timeout)
         if self._is_closed:
             raise ClientClosed(what="worker")
         await self
-        return await self._source.poll(max_messages, timeout)
+        return await self._source.poll(self._take, min_records, max_messages, timeout)
 
 
 def _check_choice(key: str, value: object, choices: tuple[object, ...]) -> None:

@@ -21,12 +21,12 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from millpond._background import Tasks
-from millpond._core.worker.messages import Message, Verdict, reason_of
+from millpond._core.worker.messages import Message, Verdict, fail_unreadable, reason_of
 from millpond._runner.failures import Failures
 from millpond._runner.job import Around, Handler
 from millpond._runner.variables import free_variables
 from millpond.wire.companions import REPLY_TO
-from millpond.wire.errors import DeserializationError, OperationTimeout
+from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import NO_HEADERS
 
 ABANDONED_MAX: Final = 100
@@ -264,7 +264,10 @@ class Handlers:
     async def _reply_and_ack(
         self, message: Message[Any, Any], result: object, error: BaseException | None
     ) -> None:
-        """Reply to a request, and acknowledge it. A failed request is not retried: the error is its reply."""
+        """Reply to a request, and acknowledge it. A failed request is not retried: the error is its reply.
+
+        `ack` dead-letters a request that failed to deserialize.
+        """
         assert self._work.reply is not None, "it asks"
         if error is not None:
             self._report(message, error)
@@ -280,8 +283,8 @@ class Handlers:
         """Fail the message of a handler that has raised. A message that cannot be deserialized is not
         retried.
         """
-        if error is message.bad and isinstance(error, DeserializationError):
-            message.reject(reason_of(error))
+        if error is message.bad:
+            fail_unreadable(message)
         else:
             message.nack(reason=reason_of(error))
         self._report(message, error)

@@ -30,6 +30,7 @@ from millpond._core.queue_messages import (
 )
 from millpond._core.schedule_times import when_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value
+from millpond._runner.polling import check_on_bad_record
 from millpond.embedded._consumer import Consumer
 from millpond.embedded._places import TOPIC
 from millpond.embedded._reader import Reader
@@ -334,6 +335,7 @@ class Queue:
         priorities: Priorities | None = None,
         rate: float | None = None,
         fair: str | None = None,
+        on_bad_record: Literal["deliver", "reject"] = "deliver",
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
     ) -> Worker[Key, Value]:
@@ -349,7 +351,7 @@ class Queue:
         priorities: one name or several take only those; `{"high": 3, "low": 1}` takes them in proportion.
         rate: the most messages per second that all workers of the group get together.
         fair: "key" lets the keys of waiting messages take turns, and "header:NAME" the values of that header.
-        key_deserializer, value_deserializer: as in a cluster. `run` rejects a message that they cannot read.
+        key_deserializer, value_deserializer, on_bad_record: as for `millpond.Worker`.
 
         Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
         CorruptBatch if the log of message outcomes is damaged.
@@ -362,6 +364,7 @@ class Queue:
         limit_s = in_seconds(time_limit)
         weights = weights_of(priorities)
         check_options(concurrency, limit_s, rate)
+        check_on_bad_record(on_bad_record)
         reading = Reading.of(key_deserializer, value_deserializer, deliver_bad=True)
 
         def make() -> Worker[Any, Any]:
@@ -375,6 +378,7 @@ class Queue:
                     rate=rate or 0.0,
                     fair=checked_fair(fair),
                     reading=reading,
+                    rejects_bad=on_bad_record == "reject",
                 )
 
         return self._run(make)

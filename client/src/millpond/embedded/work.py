@@ -122,6 +122,8 @@ class WorkerState:
         """How many messages the worker can use at once."""
         self.handlers = terms.concurrency
         """How many of its handlers the worker wants to use at present."""
+        self.has_backlog = False
+        """Whether the latest fill used all the room, so that the queue may have more messages."""
         self.is_fair = False
         """Whether the queue lets keys take turns, which lowers the limit for prefetching."""
         self._fills: deque[tuple[int, int]] = deque()
@@ -509,7 +511,7 @@ class Group:
         """
         worker.is_fair = any(table.records.key_source for table in self._tables.values())
         self._leased_bytes = 0
-        room = worker.room(now)
+        room = wanted_room = worker.room(now)
         count = len(self._home.places.partitions)
         if worker.terms.rate:
             room = max(0, min(room, self._bucket.room(worker.terms.rate, now)))
@@ -531,8 +533,13 @@ class Group:
             jobs = [job for name in turns if (job := next(leased[name], None)) is not None]
         if worker.terms.rate:
             self._bucket.take(len(jobs))
+        had_backlog = worker.has_backlog
+        if wanted_room:
+            worker.has_backlog = len(jobs) >= wanted_room
         if jobs:
             worker.fill(jobs, self._leased_bytes, now)
+        elif had_backlog and not worker.has_backlog:
+            worker.arrivals.notify()  # a poll may be waiting for the rest of its batch
         return bool(jobs)
 
     def _pass_keys(self, number: int, table: LeaseTable, now: float, now_ms: int) -> bool:

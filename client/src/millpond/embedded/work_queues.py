@@ -195,6 +195,7 @@ class WorkQueues:
         fair: str = "",
         reading: Reading,
         handlers: int | None = None,
+        rejects_bad: bool = False,
     ) -> Worker[Any, Any]:
         """Return a new worker of a group. At first it uses `handlers` of its handlers, by default all."""
         with self._lock:
@@ -209,6 +210,7 @@ class WorkQueues:
                 fair=fair,
                 reading=reading,
                 handlers=handlers,
+                rejects_bad=rejects_bad,
             )
             self._workers = [*(each for each in self._workers if not each.has_left), worker]
             return worker

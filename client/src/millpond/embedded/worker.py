@@ -20,6 +20,7 @@ from typing import Any, Final, Generic, Self, Unpack
 from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.serdes import Key, MaybeNone, Value
 from millpond._core.worker.messages import Message, reason_of
+from millpond._runner.polling import FILL_SECONDS, checked_max_messages, readable_only
 from millpond._runner.running import RunOptions, validate_run_arguments
 from millpond._runner.termination import on_sigterm
 from millpond._runtime.own_loop import run_to_end
@@ -62,6 +63,7 @@ class Worker(Generic[Key, Value]):
         fair: str = "",
         reading: Reading,
         handlers: int | None = None,
+        rejects_bad: bool = False,
     ) -> None:
         self._reading = reading
         self._group = group
@@ -73,6 +75,8 @@ class Worker(Generic[Key, Value]):
         if time_limit is not None:
             self._state.watch = self._enforce_time_limit
         self._handlings: list[Handling] = []
+        self._take = readable_only(self._take_message) if rejects_bad else self._take_message
+        """Takes a message for `poll` or iteration."""
         group.join(self._state)
 
     # --- messages -------------------------------------------------------------------------------------
@@ -162,7 +166,7 @@ class Worker(Generic[Key, Value]):
     def __next__(self) -> Message[Key | MaybeNone, Value | MaybeNone]:
         while not self._state.is_ending:
             seen = self._state.arrivals.count
-            if (job := self._take_message()) is not None:
+            if (job := self._take()) is not None:
                 return job
             self._group.check()
             self._group.wake()
@@ -170,9 +174,13 @@ class Worker(Generic[Key, Value]):
         raise StopIteration
 
     def poll(
-        self, max_messages: int = 100, timeout: Duration = 1.0
+        self, max_messages: int | None = None, timeout: Duration = 1.0, *, min_records: int = 1
     ) -> list[Message[Key | MaybeNone, Value | MaybeNone]]:
-        """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
+        """Wait up to `timeout` seconds for `min_records` messages, and return those that are ready.
+
+        The arguments are those of `millpond.Worker.poll`.
+        """
+        max_messages = checked_max_messages(max_messages, min_records)
         if self._state.is_ending:
             raise ClientClosed(what="worker")
         state = self._state
@@ -182,14 +190,25 @@ class Worker(Generic[Key, Value]):
             group.wake()
         deadline = time.monotonic() + in_seconds(timeout)
         found: list[Message[Key | MaybeNone, Value | MaybeNone]] = []
-        while True:  # ready messages may turn out to have expired
-            left_s = deadline - time.monotonic()
-            wait_until(state, lambda: state.ready or state.is_ending or group.failure, left_s)
-            group.check()
-            while len(found) < max_messages and (job := self._take_message()) is not None:
-                found.append(job)
-            if len(found) >= min(1, max_messages) or state.is_ending or time.monotonic() >= deadline:
-                return found
+        try:
+            while not state.is_ending:
+                seen = state.arrivals.count
+                group.check()
+                while len(found) < max_messages and (job := self._take()) is not None:
+                    found.append(job)
+                now = time.monotonic()
+                has_enough = len(found) >= min_records
+                is_drained = not (state.has_backlog or state.ready)
+                if len(found) >= max_messages or now >= deadline or (has_enough and is_drained):
+                    batch, found = found, []
+                    return batch
+                if has_enough:
+                    deadline = min(deadline, now + FILL_SECONDS)
+                state.arrivals.wait(seen, min(deadline - now, POLL_SECONDS))
+            return []
+        finally:
+            for message in found:  # the call was interrupted or failed, or the worker has ended
+                message.put_back()
 
     def _take_message(self, *, is_watched: bool = True) -> Job | None:
         """Take a ready message and record it as started, or return None. Expired messages are settled and

@@ -61,14 +61,19 @@ class Worker(Closing, Generic[K, V]):
         return self
 
     def __next__(self) -> Message[K, V]:
-        message = self._thread.run(self._inner._source.next)  # noqa: SLF001 - its asyncio counterpart
+        inner = self._inner
+        message = self._thread.run(lambda: inner._source.next(inner._take))  # noqa: SLF001 - its asyncio counterpart
         if message is None:
             raise StopIteration
         return message
 
-    def poll(self, max_messages: int = 100, timeout: Duration = 1.0) -> list[Message[K, V]]:
-        """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
-        return self._thread.run(lambda: self._inner.poll(max_messages, timeout))
+    def poll(
+        self, max_messages: int | None = None, timeout: Duration = 1.0, *, min_records: int = 1
+    ) -> list[Message[K, V]]:
+        """Wait up to `timeout` seconds for `min_records` messages, and return those that are ready; see
+        `millpond.Worker.poll`.
+        """
+        return self._thread.run(lambda: self._inner.poll(max_messages, timeout, min_records=min_records))
 
     def close(self, timeout: Duration | None = None) -> None:
         """Stop taking messages, wait for running handlers, and wait until all outcomes are durable; see

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, Pro
 from millpond._core.receipts import Receipt
 from millpond._core.typed_json import Json, is_model
 from millpond.wire.durations import Duration, in_seconds, is_number
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import DeserializationError, InvalidRequest, MillpondError
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN, slot_name
 from millpond.wire.record import Record
 from millpond.wire.timestamps import seconds
@@ -159,6 +159,7 @@ class Message(Record[K, V], Generic[K, V]):
     reason: str = ""
     """The reason passed to `nack` or `reject`."""
     bad: MillpondError | None = None  # what `error` returns
+    _is_error_checked = False
     expires_at: float | None = None
     """When the message expires, on the clock of the event loop."""
     is_deferred = False
@@ -173,7 +174,10 @@ class Message(Record[K, V], Generic[K, V]):
 
     @property
     def error(self) -> MillpondError | None:
-        """Why the message could not be read; its key and value are raw bytes then."""
+        """Why the message could not be read; its key and value are raw bytes then. Check it before `ack` to
+        handle such a message yourself.
+        """
+        self._is_error_checked = True
         return self.bad
 
     @property
@@ -269,8 +273,11 @@ class Message(Record[K, V], Generic[K, V]):
         """Mark the message as done, so that it is never delivered again. Takes effect at once; await the
         result to know that it is durable.
 
+        A message that failed to deserialize is dead-lettered instead, unless `error` was checked first.
         Awaiting raises LeaseLost if another worker may have the message.
         """
+        if self.bad is not None and has_unchecked_error(self):  # the first test saves a call
+            return fail_unreadable(self)
         # Python switches threads only at calls and loops, so no other thread can settle the message between
         # this test and the assignment.
         if self.outcome is None:
@@ -328,10 +335,12 @@ class Message(Record[K, V], Generic[K, V]):
         if error is None:
             if not self.is_deferred:
                 self.ack()
-        elif isinstance(error, Exception):
+        elif not isinstance(error, Exception):
+            self.release()  # the task is cancelled or the program ends, which is no failure of the message
+        elif has_unchecked_error(self):  # the block was given raw bytes, so report the cause
+            fail_unreadable(self)
+        else:
             self.nack(reason=reason_of(error))
-        else:  # the task is cancelled or the program ends, which is no failure of the message
-            self.release()
 
     async def __aenter__(self) -> Self:
         return self
@@ -340,6 +349,21 @@ class Message(Record[K, V], Generic[K, V]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.__exit__(kind, error, trace)
+
+
+def has_unchecked_error(message: Message[Any, Any]) -> bool:
+    """Whether a message could not be read, and the program has not looked at its `error`."""
+    return message.bad is not None and not message._is_error_checked  # noqa: SLF001 - of this module
+
+
+def fail_unreadable(message: Message[Any, Any]) -> Settlement:
+    """Dead-letter a message that failed to deserialize. One from a corrupt or unsupported batch is retried,
+    since another replica or a newer worker may be able to read it.
+    """
+    assert message.bad is not None, "it could not be read"
+    if isinstance(message.bad, DeserializationError):
+        return message.reject(message.bad)
+    return message.nack(reason=message.bad)
 
 
 class RemoteFailure(Exception):

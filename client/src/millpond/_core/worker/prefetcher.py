@@ -526,6 +526,14 @@ class Prefetcher:
             return False
         return has_room and any(tier.is_hungry for tier in self.tiers)
 
+    @property
+    def may_have_backlog(self) -> bool:
+        """Whether some broker has used up its credit, so that it may have more messages to send."""
+        return any(
+            tier.has_backlog or any(it.is_answered and not it.credit for it in tier.streams.values())
+            for tier in self.tiers
+        )
+
     # --- state ----------------------------------------------------------------------------------------
 
     @property

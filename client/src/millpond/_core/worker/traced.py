@@ -62,7 +62,7 @@ class TracedMessage(MessageInTrace[K, V]):
     def ack(self) -> Settlement:
         is_first = self.outcome is None
         settlement = super().ack()
-        if is_first:
+        if is_first and self.outcome is Verdict.ACK:  # otherwise `_settle` has ended the span
             self.span.end(outcome="ack")
         return settlement
 

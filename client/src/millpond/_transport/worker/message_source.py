@@ -22,6 +22,7 @@ from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._runner import forks
 from millpond._runner.handlers import Handlers, Work
+from millpond._runner.polling import FILL_SECONDS
 from millpond._runner.running import create_handlers
 from millpond._runner.waiters import Waiters
 from millpond._transport.connection import Connection
@@ -35,6 +36,8 @@ DISCONNECTED_SECONDS: Final = 10.0
 """A worker is unhealthy after this long without a connection to every leader."""
 STUCK_SECONDS: Final = 30.0
 """A worker is unhealthy if outcomes are pending and none has become durable for this long."""
+
+Take = Callable[[], Message[Any, Any] | None]
 
 
 class _Loop:
@@ -87,7 +90,7 @@ class MessageSource:
         self._prefetcher.inbox.group = options.group
         self._prefetcher.inbox.feature_level = lambda: connection.view.feature_level
         self._prefetcher.outcomes = connection.telemetry.counters.outcomes
-        self.take: Callable[[], Message[Any, Any] | None] = partial(self._prefetcher.take, self._loop.time)
+        self.take: Take = partial(self._prefetcher.take, self._loop.time)
         """Return a message if one is ready. This is the hot path."""
         self._streams = WorkerStreams(
             connection, self._prefetcher, topics, options, self._progress, cancelled=self._stop_cancelled
@@ -163,43 +166,55 @@ class MessageSource:
         """Wake all tasks that are in `wait`."""
         self._waiters.wake_all()
 
-    async def next(self) -> Message[Any, Any] | None:
-        """Wait for a message. Returns None if there will be no more."""
+    async def next(self, take: Take) -> Message[Any, Any] | None:
+        """Wait for a message from `take`. Returns None if there will be no more."""
         while not self.is_over:
-            message = self.take()
+            message = take()
             if message is not None:
                 return message
             await self.wait()
         return None
 
-    async def poll(self, messages_max: int, timeout: float) -> list[Message[Any, Any]]:
-        """Return up to this many messages, and at least one unless `timeout` seconds pass without any."""
-        messages: list[Message[Any, Any]] = []
-        if self._prefetcher.ready or self.is_over:
+    async def poll(
+        self, take: Take, messages_min: int, messages_max: int, timeout: float
+    ) -> list[Message[Any, Any]]:
+        """Collect messages from `take`; see `Worker.poll`."""
+        prefetcher = self._prefetcher
+        deadline = self._loop.time() + timeout
+        if prefetcher.ready or self.is_over:
             # Let the loop run, since a program that polls constantly must not keep outcomes from being sent.
-            # This comes before taking: if the caller were cancelled afterwards, nobody would get the taken
-            # messages, and they would stay leased to this worker.
             await asyncio.sleep(0)
-            messages = self._take(messages_max)
-            if messages or self.is_over:
-                return messages
-        self._prefetcher.asked += messages_max
-        try:
-            async with asyncio.timeout(timeout):
-                while not (messages or self.is_over):
-                    await self.wait()
-                    messages = self._take(messages_max)
-        except TimeoutError:
-            pass
-        finally:
-            self._prefetcher.asked -= messages_max
-        return messages
-
-    def _take(self, messages_max: int) -> list[Message[Any, Any]]:
         messages: list[Message[Any, Any]] = []
-        while len(messages) < messages_max and (message := self.take()) is not None:
-            messages.append(message)
-        return messages
+        is_late = False
+        try:
+            while not self.is_over:
+                while len(messages) < messages_max and (message := take()) is not None:
+                    messages.append(message)
+                is_full = len(messages) >= max(1, messages_max)
+                has_enough = len(messages) >= messages_min
+                is_blocked = bool(messages) and prefetcher.has_suspects  # a suspect is handled alone
+                if is_full or is_late or is_blocked or (has_enough and not prefetcher.may_have_backlog):
+                    batch, messages = messages, []
+                    return batch
+                if has_enough:
+                    deadline = min(deadline, self._loop.time() + FILL_SECONDS)
+                is_late = not await self._ask_for(messages_max - len(messages), deadline)
+            return []
+        finally:
+            for message in messages:  # the call was cancelled or failed, or the worker has ended
+                message.put_back()
+
+    async def _ask_for(self, messages: int, deadline: float) -> bool:
+        """Ask brokers for messages, and wait until some may be ready. Return False after the deadline."""
+        self._prefetcher.asked += messages
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self.wait()
+        except TimeoutError:
+            return False
+        finally:
+            self._prefetcher.asked -= messages
+        return True
 
     def let_acks_wait(self) -> None:
         """Let acknowledgements that nobody awaits gather for longer.
