@@ -7,9 +7,11 @@ from contextlib import suppress
 
 import pytest
 
+from millpond._transport.admin import work
 from millpond._transport.retry import Retry
 from millpond.errors import BrokerNotReady, InvalidRequest, NotLeader, OperationTimeout
 from millpond.wire.errors import Outcome
+from millpond_broker.queues import service
 from tests.sim.cluster.script import play
 
 HOUR = 3600
@@ -95,6 +97,45 @@ def test_replay_delivers_what_it_previews_and_nothing_older_aborted_or_filtered(
         described = await admin.describe_queue("jobs", "g")
         assert (described.ready, described.leased, described.waiting) == (0, 0, 0)
 
+    play(scenario, brokers=1, voters=1)
+
+
+def test_replay_counts_only_messages_that_will_run(monkeypatch):
+    async def scenario(_world, client):
+        admin = client.admin
+        await admin.create_topic("jobs", partitions=1)
+        await admin.alter_queue("jobs", "g", ttl=HOUR)
+        async with client.producer() as producer:
+            for value in (b"a", b"b", b"c"):
+                await producer.send("jobs", value)
+                await producer.send("jobs", b"brief", ttl=30)
+            await producer.send("jobs", b"backdated", timestamp=LONG_AGO_MS)
+            await drain(client)
+            await producer.send("jobs", b"brief and unfinished", ttl=30)
+            purged = await producer.send("jobs", b"purged ahead of the workers")
+        assert await admin.purge("jobs", "g", id=f"jobs-0-{purged.offset}") == 1
+        await asyncio.sleep(120)
+        assert await admin.replay("jobs", "g", since=LONG_AGO_MS, dry_run=True) == 3
+        assert await admin.replay("jobs", "g", since=LONG_AGO_MS) == 3
+        assert await admin.replay("jobs", "g", since=LONG_AGO_MS, dry_run=True) == 0
+        assert await drain(client) == [b"a", b"b", b"c"]
+
+    monkeypatch.setattr(work, "RANGES_MAX", 2)
+    play(scenario, brokers=1, voters=1)
+
+
+def test_a_preview_is_estimated_if_brokers_cannot_count(monkeypatch):
+    async def scenario(_world, client):
+        await client.admin.create_topic("jobs", partitions=1)
+        async with client.producer() as producer:
+            await producer.send("jobs", b"done")
+            await producer.send("jobs", b"brief", ttl=30)
+            await drain(client)
+            await producer.send("jobs", b"backlog")
+        await asyncio.sleep(60)
+        assert await client.admin.replay("jobs", "g", since=LONG_AGO_MS, dry_run=True) == 1
+
+    monkeypatch.setattr(service, "count_reopenable", lambda *_arguments: None)
     play(scenario, brokers=1, voters=1)
 
 

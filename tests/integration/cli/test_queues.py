@@ -89,6 +89,14 @@ def test_a_backlog_is_listed_retried_and_replayed(cli: Cli) -> None:
     assert len(cli.json("queue", "peek", topic)) == 2
 
 
+def test_replay_warns_if_it_fills_the_queue(cli: Cli) -> None:
+    topic = queue_with_a_dead_letter(cli)
+    for depth, is_filled in (("3", False), ("2", True)):
+        cli.run("queue", "alter", topic, "--depth", depth)
+        previewed = cli.run("queue", "replay", topic, "--since", "-1h", "--dry-run")
+        assert (b"QueueFull" in previewed.stderr) == is_filled
+
+
 def test_settings_are_shown_and_changed(cli: Cli) -> None:
     topic = cli.topic()
     cli.run("queue", "alter", topic, "--group", "a", "--retries", "5,60", "--rate", "2.5", "--no-dead-letter")

@@ -294,18 +294,19 @@ class Backlogs:
         limit. If they are deleted, for either reason, the unsettled ones among them are counted and logged.
         """
         is_needed = self._has_unseen_letters(partition, end)
-        behind: list[tuple[str, LeaseTable]] = []
+        behind: list[tuple[str, LeaseTable, bool]] = []
         for group, settings in self.groups_of(partition.topic_id):
             state = self.state(group, partition)
             if state is None:
                 is_needed = True
             elif state.first_accepted(state.progress.head) < end:
-                if not self._are_expired(group, settings, state, partition, end):
+                are_expired = self._are_expired(group, settings, state, partition, end)
+                if not are_expired:
                     is_needed = is_needed or not self._is_given_up(group, settings, partition, end)
-                behind.append((group, state))
+                behind.append((group, state, are_expired))
         if is_cut or not is_needed:
-            for group, state in behind:
-                self._count_deleted_unsettled(group, partition, state, end)
+            for group, state, are_expired in behind:
+                self._count_deleted_unsettled(group, partition, state, end, are_expired=are_expired)
         return is_needed
 
     def _are_expired(
@@ -358,7 +359,9 @@ class Backlogs:
         except MillpondError:  # an unreadable batch must not stop `retention_bytes`
             return False
 
-    def _count_deleted_unsettled(self, group: str, partition: Partition, state: LeaseTable, end: int) -> None:
+    def _count_deleted_unsettled(
+        self, group: str, partition: Partition, state: LeaseTable, end: int, *, are_expired: bool
+    ) -> None:
         """Count and log the unsettled messages that a deletion up to `end` takes, each only once."""
         place = (group, partition.topic_id, partition.name.partition)
         progress = state.progress
@@ -368,7 +371,12 @@ class Backlogs:
         unsettled = progress.count_unsettled(start, end)
         lost = unsettled - sum(starmap(hidden, progress.passed.missing(start, end)))
         if lost:
-            self._dispatchers.counters.setdefault(place, QueueCounters()).cut += lost
+            counters = self._dispatchers.counters.setdefault(place, QueueCounters())
+            counters.cut += lost
+            if are_expired:
+                counters.expired_to_store += lost
+                with suppress(MillpondError):  # the next dispatcher stores the count
+                    self._dispatchers.of(*place).wake()
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def settled_end(self, partition: Partition) -> int | None:

@@ -38,6 +38,8 @@ class QueueCounters:
     """Attempts that failed and are followed by another one."""
     cut: int = 0
     """Messages that retention deleted before they were settled (rule Q12)."""
+    expired_to_store: int = 0
+    """Those of `cut` that were past the queue's TTL, until a dispatcher adds them to the stored count."""
     lost: OffsetSet = field(default_factory=OffsetSet)
     """Unsettled offsets whose records were given up, or went missing with their files."""
     delivered: int = 0

@@ -38,6 +38,7 @@ from millpond_broker.core.queues.administration import (
     State,
     begin,
     change,
+    count_reopenable,
     describe,
     list_records,
     listing_ends,
@@ -218,6 +219,14 @@ class WorkQueues:
         return await self._dispatchers.with_keys(
             *queue, lambda: describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
         )
+
+    async def count_reopenable(self, queue: Queue, ranges: Sequence[Range]) -> int | None:
+        """Return how many of these messages `change` would reopen; None in a dead-letter topic."""
+        if len(ranges) > RANGES_MAX:
+            raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
+        table = await self._dispatchers.view(*queue)
+        count_hidden = hidden_offset_counter(self._partitions.find(queue.topic_id, queue.number))
+        return count_reopenable(table, ranges, count_hidden)
 
     def leader_epoch(self, queue: Queue) -> int:
         """Return the current leader epoch, which a caller keeps beside the offsets that it is told.

@@ -153,6 +153,9 @@ class QueueService:
     async def _describe(self, request: pb.DescribeWorkRequest) -> pb.DescribeWorkResponse:
         end = request.end if request.HasField("end") else None
         described = await self._broker.queues().describe(_queue_of(request), end)
+        reopenable = None
+        if reopen := _decode_ranges(request.reopen):
+            reopenable = await self._broker.queues().count_reopenable(_queue_of(request), reopen)
         topic = self._broker.metadata().topics.get(request.topic_id)
         shows_reasons = topic is not None and sees(Content.FAILURE_TEXTS, topic.name, request.group)
         return pb.DescribeWorkResponse(
@@ -170,6 +173,7 @@ class QueueService:
             dead_here=described.dead_here,
             trimmed=described.is_trimmed,
             unjudged=described.unjudged,
+            reopenable=reopenable,
         )
 
     async def _list(self, request: pb.ListWorkRequest) -> pb.ListWorkResponse:

@@ -1360,7 +1360,9 @@ type DescribeWorkRequest struct {
 	TopicId   []byte                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	Partition uint32                 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Count only messages before this offset. Absent: all committed messages.
-	End           *uint64 `protobuf:"varint,4,opt,name=end,proto3,oneof" json:"end,omitempty"`
+	End *uint64 `protobuf:"varint,4,opt,name=end,proto3,oneof" json:"end,omitempty"`
+	// Ranges to count in the response's `reopenable`. At most 10,000.
+	Reopen        []*OffsetRange `protobuf:"bytes,5,rep,name=reopen,proto3" json:"reopen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1423,6 +1425,13 @@ func (x *DescribeWorkRequest) GetEnd() uint64 {
 	return 0
 }
 
+func (x *DescribeWorkRequest) GetReopen() []*OffsetRange {
+	if x != nil {
+		return x.Reopen
+	}
+	return nil
+}
+
 // Offsets that have no message, such as the gaps left by compaction, are counted as messages.
 type DescribeWorkResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1455,7 +1464,10 @@ type DescribeWorkResponse struct {
 	// Whether records were deleted from the beginning of this partition.
 	Trimmed bool `protobuf:"varint,13,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	// How many of `ready` and `waiting` the queue's filter may still reject. With 0, both are final.
-	Unjudged      uint64 `protobuf:"varint,14,opt,name=unjudged,proto3" json:"unjudged,omitempty"`
+	Unjudged uint64 `protobuf:"varint,14,opt,name=unjudged,proto3" json:"unjudged,omitempty"`
+	// How many messages a `Change` with the request's `reopen` would reopen. Absent: the broker is too old to say, or
+	// this is a dead-letter topic.
+	Reopenable    *uint64 `protobuf:"varint,15,opt,name=reopenable,proto3,oneof" json:"reopenable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1584,6 +1596,13 @@ func (x *DescribeWorkResponse) GetTrimmed() bool {
 func (x *DescribeWorkResponse) GetUnjudged() uint64 {
 	if x != nil {
 		return x.Unjudged
+	}
+	return 0
+}
+
+func (x *DescribeWorkResponse) GetReopenable() uint64 {
+	if x != nil && x.Reopenable != nil {
+		return *x.Reopenable
 	}
 	return 0
 }
@@ -3089,13 +3108,14 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x03end\x18\x02 \x01(\x04R\x03end\"S\n" +
 	"\tWorkEnded\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12.\n" +
-	"\x05error\x18\x02 \x01(\v2\x18.millpond.v1.ErrorDetailR\x05error\"\x83\x01\n" +
+	"\x05error\x18\x02 \x01(\v2\x18.millpond.v1.ErrorDetailR\x05error\"\xb5\x01\n" +
 	"\x13DescribeWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x15\n" +
-	"\x03end\x18\x04 \x01(\x04H\x00R\x03end\x88\x01\x01B\x06\n" +
-	"\x04_end\"\xbf\x04\n" +
+	"\x03end\x18\x04 \x01(\x04H\x00R\x03end\x88\x01\x01\x120\n" +
+	"\x06reopen\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06reopenB\x06\n" +
+	"\x04_end\"\xf3\x04\n" +
 	"\x14DescribeWorkResponse\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x18\n" +
@@ -3111,14 +3131,18 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05begun\x18\v \x01(\bH\x01R\x05begun\x88\x01\x01\x12 \n" +
 	"\tdead_here\x18\f \x01(\x04H\x02R\bdeadHere\x88\x01\x01\x12\x18\n" +
 	"\atrimmed\x18\r \x01(\bR\atrimmed\x12\x1a\n" +
-	"\bunjudged\x18\x0e \x01(\x04R\bunjudged\x1a:\n" +
+	"\bunjudged\x18\x0e \x01(\x04R\bunjudged\x12#\n" +
+	"\n" +
+	"reopenable\x18\x0f \x01(\x04H\x03R\n" +
+	"reopenable\x88\x01\x01\x1a:\n" +
 	"\fReasonsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x10\n" +
 	"\x0e_oldest_offsetB\b\n" +
 	"\x06_begunB\f\n" +
 	"\n" +
-	"_dead_here\"\xd0\x02\n" +
+	"_dead_hereB\r\n" +
+	"\v_reopenable\"\xd0\x02\n" +
 	"\x0fConnectedWorker\x12\x1b\n" +
 	"\tworker_id\x18\x01 \x01(\tR\bworkerId\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12 \n" +
@@ -3344,50 +3368,51 @@ var file_millpond_v1_queues_proto_depIdxs = []int32{
 	14, // 15: millpond.v1.Settled.unknown:type_name -> millpond.v1.OffsetRange
 	14, // 16: millpond.v1.Settled.dead:type_name -> millpond.v1.OffsetRange
 	39, // 17: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
-	18, // 18: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
-	37, // 19: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
-	0,  // 20: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
-	5,  // 21: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
-	2,  // 22: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
-	21, // 23: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
-	2,  // 24: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
-	21, // 25: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
-	2,  // 26: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
-	38, // 27: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
-	14, // 28: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
-	14, // 29: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	12, // 30: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
-	8,  // 31: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
-	13, // 32: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
-	7,  // 33: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 34: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
-	7,  // 35: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 36: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
-	3,  // 37: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
-	16, // 38: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
-	19, // 39: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
-	22, // 40: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
-	24, // 41: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
-	26, // 42: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
-	28, // 43: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
-	30, // 44: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
-	32, // 45: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
-	34, // 46: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
-	10, // 47: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
-	17, // 48: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
-	20, // 49: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
-	23, // 50: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
-	25, // 51: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
-	27, // 52: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
-	29, // 53: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
-	31, // 54: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
-	33, // 55: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
-	35, // 56: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
-	47, // [47:57] is the sub-list for method output_type
-	37, // [37:47] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	14, // 18: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	18, // 19: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
+	37, // 20: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
+	0,  // 21: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
+	5,  // 22: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
+	2,  // 23: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
+	21, // 24: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
+	2,  // 25: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
+	21, // 26: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
+	2,  // 27: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
+	38, // 28: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
+	14, // 29: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
+	14, // 30: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	12, // 31: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
+	8,  // 32: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
+	13, // 33: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
+	7,  // 34: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 35: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
+	7,  // 36: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 37: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
+	3,  // 38: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
+	16, // 39: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
+	19, // 40: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
+	22, // 41: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
+	24, // 42: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
+	26, // 43: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
+	28, // 44: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
+	30, // 45: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
+	32, // 46: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
+	34, // 47: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
+	10, // 48: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
+	17, // 49: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
+	20, // 50: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
+	23, // 51: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
+	25, // 52: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
+	27, // 53: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
+	29, // 54: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
+	31, // 55: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
+	33, // 56: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
+	35, // 57: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
+	48, // [48:58] is the sub-list for method output_type
+	38, // [38:48] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_queues_proto_init() }

@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from datetime import datetime
-from typing import Final
+from itertools import repeat
 
+from millpond._core.queue_settings import QueueSettings
 from millpond._core.queue_topics import tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond.admin.queue_contents import QueueContents
-from millpond.wire.companions import DEAD_LETTERS
+from millpond.consumer import Consumer
+from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import InvalidRequest
-from millpond.wire.filters import Filter, parse_filter
+from millpond.wire.errors import Forbidden, InvalidRequest
+from millpond.wire.filters import parse_filter
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
-from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.ranges import OffsetSet
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
-
-READ_RECORDS: Final = 2_000
-"""How many records a replay keeps in memory while it applies a filter."""
 
 
 class QueueReruns(QueueContents):
@@ -72,11 +72,12 @@ class QueueReruns(QueueContents):
     ) -> int:
         """Deliver a queue's finished messages again, in all priorities, from the first message that was sent
         at or after `since`. This includes purged, cancelled and dead messages, and those that a worker's
-        `start` skipped. Unfinished messages and other groups are not affected. The replay goes back no
-        further than the queue's `ttl`. Its `filter` applies, for which this call reads the messages.
+        `start` skipped. Unfinished messages and other groups are not affected. Messages that are past their
+        own or the queue's `ttl`, or that its `filter` rejects, are neither replayed nor counted. To find
+        them, this call reads the messages, which does not count towards `timeout`.
 
         A message that was purged or cancelled in the middle of the backlog is skipped until the workers have
-        passed it, although `dry_run` counts it.
+        passed it. Replayed messages count towards the queue's `depth`, and can exceed it.
 
         Returns the number of messages; with `dry_run` nothing is changed. Raises UnknownTopic, UnknownGroup,
         and InvalidRequest for a queue of tasks. After a timeout or failover, OperationTimeout names the
@@ -101,19 +102,26 @@ class QueueReruns(QueueContents):
         questions = [OffsetQuestion(known[key.topic], key.partition, next_offset=starts[key]) for key in keys]
         logs = await list_offsets(connection, questions, deadline)
         ends = {key: logs[key].high_watermark for key in keys}
-        ranges = {key: [Range(starts[key], ends[key])] for key in keys}
         count = sum(log.waiting_records or 0 for log in logs.values())
-        if queue.settings.filter and not topic.endswith(DEAD_LETTERS):
-            # Messages that the filter has rejected are settled too, and brokers do not filter reopened ones.
-            await calls.wait_for_filter(connection, group, keys, deadline)
-            matching = parse_filter(queue.settings.filter)
+        skipped = {key: OffsetSet() for key in keys}
+        if not topic.endswith(DEAD_LETTERS):
+            if queue.settings.filter:
+                await calls.wait_for_filter(connection, group, keys, deadline)
             for key in keys:
-                ranges[key] = await self._accepted(key, range(starts[key], ends[key]), matching, deadline)
-            count = sum(end - start for parts in ranges.values() for start, end in parts)
+                try:
+                    skipped[key] = await self._unrunnable(key, starts[key], ends[key], queue.settings)
+                except Forbidden:  # a preview needs no permission to read, and is then an upper bound
+                    if queue.settings.filter or not dry_run:
+                        raise
+            deadline = connection.deadline(timeout)
+        ranges = {key: list(skipped[key].missing(starts[key], ends[key])) for key in keys}
         # This also waits out a failover, which the replay itself cannot do safely.
         unfinished = await self._count_unfinished(group, ends, deadline)
         if not dry_run:
             return await calls.replay(connection, group, ranges, deadline)
+        if (exact := await calls.count_reopenable(connection, group, ranges, deadline)) is not None:
+            return exact
+        count -= sum(offsets.count for offsets in skipped.values())
         older = await self._count_unfinished(group, starts, deadline)
         return max(0, count - (unfinished - older))
 
@@ -123,13 +131,35 @@ class QueueReruns(QueueContents):
         described = await calls.describe(self._connection, group, ends, deadline)
         return sum(counts.ready + counts.leased + counts.waiting for counts in described.values())
 
-    async def _accepted(
-        self, key: TopicPartition, offsets: Sequence[int], matching: Filter, deadline: Deadline
-    ) -> list[Range]:
-        """Return the offsets of the messages that a filter accepts."""
-        accepted = OffsetSet()
-        for start in range(0, len(offsets), READ_RECORDS):
-            for record in await self._read_records(key, offsets[start : start + READ_RECORDS], deadline):
-                if matching.accepts([record.key], [record.headers])[0]:
-                    accepted.add(record.offset, record.offset + 1)
-        return list(accepted)
+    async def _unrunnable(
+        self, key: TopicPartition, start: int, end: int, settings: QueueSettings
+    ) -> OffsetSet:
+        """Read a range of messages, and return those that have expired or that the queue's filter rejects.
+
+        Both kinds are settled too, and brokers do not filter reopened messages.
+        """
+        skipped = OffsetSet()
+        if start >= end:
+            return skipped
+        matching = parse_filter(settings.filter) if settings.filter else None
+        now_ms = 1000 * time.time()
+        oldest_ms = now_ms - 1000 * (settings.ttl or math.inf)
+        async with Consumer[bytes | None, bytes | None](
+            self._connection,
+            key.topic,
+            partitions=(key.partition,),
+            start=start,
+            stop="end",
+            on_bad_record="deliver",
+        ) as consumer:
+            async for batch in consumer.batches():
+                if not (matching or settings.ttl or batch.has_headers):
+                    continue
+                verdicts = matching.accepts(batch.keys, batch.headers) if matching else repeat(True)
+                rows = zip(batch.offsets, batch.timestamps, batch.headers, verdicts, strict=False)
+                for offset, sent_ms, headers, is_accepted in rows:
+                    expires_ms = headers.get(EXPIRES, b"")
+                    is_expired = sent_ms < oldest_ms or (expires_ms.isdigit() and int(expires_ms) <= now_ms)
+                    if offset < end and (is_expired or not is_accepted):
+                        skipped.add(offset, offset + 1)
+        return skipped

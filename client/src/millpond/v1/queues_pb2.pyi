@@ -263,19 +263,21 @@ class WorkEnded(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
 
 class DescribeWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "end")
+    __slots__ = ("group", "topic_id", "partition", "end", "reopen")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    REOPEN_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     end: int
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
+    reopen: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class DescribeWorkResponse(_message.Message):
-    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged")
+    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged", "reopenable")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -297,6 +299,7 @@ class DescribeWorkResponse(_message.Message):
     DEAD_HERE_FIELD_NUMBER: _ClassVar[int]
     TRIMMED_FIELD_NUMBER: _ClassVar[int]
     UNJUDGED_FIELD_NUMBER: _ClassVar[int]
+    REOPENABLE_FIELD_NUMBER: _ClassVar[int]
     ready: int
     leased: int
     waiting: int
@@ -311,7 +314,8 @@ class DescribeWorkResponse(_message.Message):
     dead_here: int
     trimmed: bool
     unjudged: int
-    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ...) -> None: ...
+    reopenable: int
+    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ..., reopenable: _Optional[int] = ...) -> None: ...
 
 class ConnectedWorker(_message.Message):
     __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate", "fair", "process")

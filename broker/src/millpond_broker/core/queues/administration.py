@@ -317,6 +317,19 @@ def change(
     table.records.look_ahead(now)
 
 
+def count_reopenable(
+    table: LeaseTable, ranges: Iterable[Range], count_hidden: Callable[[int, int], int]
+) -> int | None:
+    """Return how many of these records `change` would reopen; None in a dead-letter topic."""
+    if table.is_closed:
+        return None
+    records = OffsetSet(ranges)
+    records.discard(0, table.log_start)
+    records.discard(table.next_offset, OFFSET_MAX)
+    settled = (part for asked in records for part in table.progress.settled_in(*asked))
+    return sum(end - start - count_hidden(start, end) for start, end in settled)
+
+
 def retry_now(table: LeaseTable, offsets: Iterable[int], now_ms: int) -> tuple[int, list[int]]:
     """End the retry delays of failed records, and skip all other records (rule Q24).
 

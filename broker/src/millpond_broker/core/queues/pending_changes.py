@@ -98,6 +98,7 @@ class Step:
             or self.leased_to
             or self.letter_producer
             or self.reopened
+            or self.expired
         )
 
     def add_settled(self, records: Range) -> None:

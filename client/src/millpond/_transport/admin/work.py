@@ -195,6 +195,30 @@ async def change(
     return changed
 
 
+async def count_reopenable(
+    connection: Connection,
+    group: str,
+    ranges: Mapping[TopicPartition, Sequence[tuple[int, int]]],
+    deadline: Deadline,
+) -> int | None:
+    """Return how many messages `replay` would reopen. None if some broker cannot tell."""
+    count = 0
+    for first in range(0, max(map(len, ranges.values()), default=0), RANGES_MAX):
+        requests = {
+            key: pb.DescribeWorkRequest(
+                **queue_request_fields(connection, group, key),
+                reopen=[pb.OffsetRange(start=start, end=end) for start, end in page],
+            )
+            for key, parts in ranges.items()
+            if (page := parts[first : first + RANGES_MAX])
+        }
+        for response in (await ask_leaders(connection, "Describe", requests, deadline)).values():
+            if not response.HasField("reopenable"):
+                return None
+            count += response.reopenable
+    return count
+
+
 async def replay(
     connection: Connection,
     group: str,

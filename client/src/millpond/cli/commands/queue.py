@@ -457,7 +457,7 @@ def replay(
         async def work(client: Client, group: str) -> int:
             count = await client.admin.replay(topic, group, since=since, dry_run=dry_run)
             if dry_run:
-                await _print_replay_notes(client, topic, group, start)
+                await _print_replay_notes(client, topic, group, start, count)
             return count
 
         return int(_with_queue(common, topic, group, work))
@@ -471,19 +471,23 @@ def replay(
         previewed = count
         count = run(dry_run=False)
         if count < previewed:
-            say(
-                f"millpond: skipped {counted(previewed - count, 'message')} that expired meanwhile, or that"
-                " were purged in the middle of the backlog and can be replayed once workers have passed them"
-            )
+            say(f"millpond: skipped {counted(previewed - count, 'message')} that can no longer be replayed")
     _print_count(common, topic, "replayed", count, dry_run=dry_run)
 
 
-async def _print_replay_notes(client: Client, topic: str, group: str, since: datetime) -> None:
+async def _print_replay_notes(client: Client, topic: str, group: str, since: datetime, count: int) -> None:
     age_s = (datetime.now(UTC) - since).total_seconds()
     for queue in await client.admin.list_queues(topic):
         if queue.group == group and (ttl := queue.settings.ttl) and ttl < age_s:
             say(f"millpond: messages older than the queue's ttl of {ttl:,.10g} s are not replayed")
-    if dead := (await client.admin.describe_queue(topic, group)).dead:
+    described = await client.admin.describe_queue(topic, group)
+    unfinished = described.ready + described.leased + described.waiting + count
+    if count and described.depth is not None and unfinished >= described.depth:
+        say(
+            f"millpond: the replay fills the queue: {unfinished:,} unfinished messages, with a depth of"
+            f" {described.depth:,}; sends will fail with QueueFull until workers catch up"
+        )
+    if dead := described.dead:
         say(
             f"millpond: the queue keeps its {counted(dead, 'dead letter')};"
             " a redrive would run replayed ones again"
