@@ -90,6 +90,8 @@ type Error struct {
 	unknown  bool
 	isCutOff bool // a deadline or a cancellation has ended the call
 	cause    error
+
+	isRetriable bool // even if its code is not
 }
 
 var oneLine = strings.NewReplacer("millpond: ", "", "\n", "; ")
@@ -112,7 +114,7 @@ func (e *Error) Is(target error) bool {
 }
 
 // Retriable says whether the same call may succeed later.
-func (e *Error) Retriable() bool { return retriableCodes[e.Code] }
+func (e *Error) Retriable() bool { return e.isRetriable || retriableCodes[e.Code] }
 
 func (e *Error) number(fact string) int64 {
 	n, _ := strconv.ParseInt(e.Facts[fact], 10, 64) // an older broker may lack the fact: 0

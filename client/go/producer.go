@@ -91,7 +91,20 @@ func (p *Producer) target(ctx context.Context, name string) (*target, error) {
 type outTopic struct {
 	partitions []*outPartition
 	turn       int
-	checked    *view // by which turn was chosen
+	checked    *view         // by which turn was chosen
+	slowAbove  time.Duration // a partition with a longer response time is slow; updated once per round
+}
+
+// slowThreshold returns the response time above which a partition is clearly slower than the average one.
+func (o *outTopic) slowThreshold() time.Duration {
+	var sum, timed time.Duration
+	for _, partition := range o.partitions {
+		if partition.responseTime > 0 {
+			sum += partition.responseTime
+			timed++
+		}
+	}
+	return sum/max(timed, 1)*5/4 + time.Millisecond
 }
 
 // A ProducerOption configures a [Producer].
@@ -392,18 +405,24 @@ func (p *Producer) choose(to *target, key []byte, s sending) (*outPartition, err
 
 // anyPartition returns the partition whose turn it is. One that holds more than its share of the buffer is
 // passed over, so that a broker which has just fallen silent cannot fill the buffer before it is avoided.
+// A turn lasts until the open batch is sent. That takes longest on a slow broker, so a slow partition gets
+// only one record per turn.
 func (p *Producer) anyPartition(v *view, out *outTopic) *outPartition {
 	count := len(out.partitions)
 	share := p.bufferBytes / count
 	now := out.partitions[out.turn]
 	mayStay := now.openBatch() != nil && now.failures == 0 && now.buffered < share
-	if mayStay && out.checked == v && (len(p.avoided) == 0 || p.takesRecords(v, now)) {
+	isSlow := now.responseTime > out.slowAbove
+	if mayStay && !isSlow && out.checked == v && (len(p.avoided) == 0 || p.takesRecords(v, now)) {
 		return now
 	}
 	out.checked = v
 	first := out.turn + 1
 	for step := range count {
 		number := (first + step) % count
+		if number == 0 {
+			out.slowAbove = out.slowThreshold()
+		}
 		if !p.takesRecords(v, out.partitions[number]) {
 			continue
 		}

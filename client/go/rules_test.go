@@ -186,3 +186,48 @@ func TestOptionsTakeThePlaceOfTheEnvironmentsCredential(t *testing.T) {
 	}
 	s.is(errOf(Connect(s.ctx, "", WithTokenFile(file+".missing"))), ErrInvalidConfig)
 }
+
+func TestABatchInDoubtBehindAGapReportsALossOnlyIfThereWasOne(t *testing.T) {
+	for gap, want := range map[Code]Code{
+		ErrDeliveryTimeout:    ErrDeliveryTimeout,
+		ErrRecordTooLarge:     ErrBrokerNotReady,
+		ErrOutOfOrderSequence: ErrOutOfOrderSequence,
+	} {
+		t.Run(gap.Error(), func(t *testing.T) {
+			u := newUnconnected(t)
+			var batches []*outBatch
+			for range 3 {
+				b := u.add(nil, sending{partition: new(0)}).batch
+				b.partition.number(b, NoCompression)
+				batches = append(batches, b)
+			}
+			first, inDoubt, unwritten := batches[0], batches[1], batches[2]
+			inDoubt.unknown = true
+			if gap == ErrDeliveryTimeout {
+				first.deadline = time.Time{}
+				u.expire(first.partition, u.v, time.Now())
+			} else {
+				u.answered(first, &pb.ProduceResult{Error: &pb.ErrorDetail{Code: pb.ErrorCode(gap)}})
+			}
+			u.closeGap(first.partition)
+			equal(t, inDoubt.err.Code, want)
+			equal(t, inDoubt.err.Retriable(), gap != ErrOutOfOrderSequence)
+			equal(t, errors.Is(inDoubt.err, ErrOutcomeUnknown), true)
+			equal(t, unwritten.isDone, false)
+		})
+	}
+}
+
+func TestASlowPartitionDoesNotKeepItsTurnWhileItsBatchWaits(t *testing.T) {
+	for slow, want := range map[time.Duration][]uint32{
+		time.Millisecond: {0, 0, 0},
+		time.Second:      {0, 1, 1},
+	} {
+		u := newUnconnected(t)
+		partitions := u.topics["t"].partitions
+		partitions[0].responseTime, partitions[1].responseTime = slow, time.Millisecond
+		for _, partition := range want {
+			equal(t, u.add(nil, sending{}).partition(), partition)
+		}
+	}
+}

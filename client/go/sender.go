@@ -1,6 +1,7 @@
 package millpond
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"strconv"
@@ -57,9 +58,9 @@ type outPartition struct {
 	producerID int64
 	epoch      int16
 	sequence   int32
-	isKnown    bool // the partition has a batch of this epoch, so none can overtake the first (rule 18)
-	isDraining bool // an attempt has failed: nothing is sent until the others are answered
-	hasGap     bool // a numbered batch was given up
+	isKnown    bool   // the partition has a batch of this epoch, so none can overtake the first (rule 18)
+	isDraining bool   // an attempt has failed: nothing is sent until the others are answered
+	gap        *Error // why a numbered batch is missing from the log, or nil
 	lastError  error
 	retrying
 
@@ -100,7 +101,7 @@ func (p *Producer) step(v *view, now time.Time) time.Duration {
 		if len(partition.batches) == 0 {
 			partition.failures = 0
 			delete(p.busy, partition)
-		} else if !partition.isDraining && !partition.hasGap && !now.Before(partition.retryAt) {
+		} else if !partition.isDraining && partition.gap == nil && !now.Before(partition.retryAt) {
 			p.transmit(partition, v, now)
 		}
 	}
@@ -145,16 +146,12 @@ func (p *Producer) expire(partition *outPartition, v *view, now time.Time) {
 // closeGap continues in a new epoch after a loss (rule 19). Only what is certainly not written gets a new
 // number.
 func (p *Producer) closeGap(partition *outPartition) {
-	if !partition.hasGap {
+	if partition.gap == nil {
 		return
 	}
 	for _, b := range partition.batches {
 		if b.isNumbered && b.unknown {
-			p.finish(
-				partition,
-				b,
-				errorf(ErrOutOfOrderSequence, "an earlier batch of the partition was given up"),
-			)
+			p.finish(partition, b, errorBehind(partition.gap))
 		}
 		b.isNumbered = false
 	}
@@ -162,7 +159,21 @@ func (p *Producer) closeGap(partition *outPartition) {
 		partition.producerID, partition.epoch = newProducerID(), -1
 	}
 	partition.epoch++
-	partition.sequence, partition.isKnown, partition.hasGap = 0, false, false
+	partition.sequence, partition.isKnown, partition.gap = 0, false, nil
+}
+
+// errorBehind returns the error for a batch that may be in the log, and cannot be retried because of a gap.
+// It is ErrOutOfOrderSequence only if acknowledged records were lost.
+func errorBehind(gap *Error) *Error {
+	switch gap.Code {
+	case ErrOutOfOrderSequence:
+		return gap
+	case ErrDeliveryTimeout:
+		err := errorf(ErrDeliveryTimeout, "an earlier batch of the partition timed out").because(gap)
+		err.isRetriable = true
+		return err
+	}
+	return errorf(ErrBrokerNotReady, "an earlier batch of the partition was rejected: %s", gap.Message)
 }
 
 func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
@@ -358,7 +369,7 @@ func (p *Producer) answered(b *outBatch, result *pb.ProduceResult) {
 	case b != partition.batches[first] || (err.Code == ErrOutOfOrderSequence && partition.isDraining):
 		partition.isDraining = true // it is sent again once the earlier ones have their answers
 	case err.Code == ErrOutOfOrderSequence:
-		partition.hasGap = true // the partition has lost earlier batches
+		partition.gap = err // the partition has lost earlier batches
 		p.retryLater(partition, err)
 	case p.split(partition, b, err):
 	case err.Retriable() || isBehind(err):
@@ -409,7 +420,8 @@ func (p *Producer) split(partition *outPartition, b *outBatch, err *Error) bool 
 		}
 	}
 	at := slices.Index(partition.batches, b)
-	partition.batches, partition.hasGap = slices.Replace(partition.batches, at, at+1, b.parts...), true
+	partition.batches = slices.Replace(partition.batches, at, at+1, b.parts...)
+	partition.gap = cmp.Or(partition.gap, err)
 	partition.isDraining, b.isDone, b.data = true, true, nil
 	close(b.done)
 	return true
@@ -441,7 +453,7 @@ func (p *Producer) finish(partition *outPartition, b *outBatch, err *Error) {
 		b.detach(true)
 		b.err = err.withOutcome(b.unknown)
 		if b.isNumbered {
-			partition.hasGap, partition.isDraining = true, true
+			partition.gap, partition.isDraining = cmp.Or(partition.gap, err), true
 		}
 		for _, isEnqueued := range b.enqueued {
 			if isEnqueued {

@@ -64,6 +64,25 @@ def test_a_record_that_takes_half_a_minute_each_way_needs_no_second_stream(opene
     play(story, brokers=1, voters=1)
 
 
+@pytest.mark.parametrize("delay_s", [0.02, 0.5])
+def test_a_slow_broker_gets_no_more_than_its_share_of_the_records_without_a_key(delay_s):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=6)
+        async with client.producer() as producer:
+            for _ in range(6):
+                await producer.send("t", b"warm")
+            world.network.link(2, 100).delay = delay_s
+            deliveries = []
+            for _ in range(600):
+                deliveries.append(await producer.enqueue("t", b"v"))
+                await asyncio.sleep(0.01)
+            shares = Counter([state_of(world, "t", (await each).partition).leader for each in deliveries])
+        assert len(shares) == 3
+        assert shares[2] < 0.38 * len(deliveries)
+
+    play(story)
+
+
 async def write_large(client):
     await client.admin.create_topic("t", partitions=1)
     async with client.producer() as producer:

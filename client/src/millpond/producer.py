@@ -145,7 +145,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         if acks not in ("all", "leader", "none"):
             raise ValueError(f"acks must be 'all', 'leader' or 'none', not {acks!r}")
         codec = codec_named(compression)
-        compress(codec, b"")  # a codec that is not installed raises here, and not with the first batch
+        compress(codec, b"")  # a missing library raises here, and not with the first batch
         _check_at_least("batch_bytes", batch_bytes, 1)
         _check_at_least("buffer_bytes", buffer_bytes, 1)
         if linger is not None and not 0 <= linger < delivery_timeout:
@@ -173,6 +173,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
                 buffer_bytes=buffer_bytes,
                 delivery_timeout=delivery_timeout,
                 partitioner=partitioner,
+                linger=linger,
             ),
             SenderOptions(
                 codec=codec,

@@ -31,6 +31,7 @@ from tests.sim.cluster.disks import ROT, STAYS_FULL
 from tests.sim.cluster.firewall import BLOCKED
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.run import Plan, Report, Run, run
+from tests.sim.cluster.workload import SdkWorkload
 
 FAULTS: Final = ("kill", "power", "isolate leader", "pause", "break", "power all")
 
@@ -219,6 +220,23 @@ _out_of_range: Final[Callable[..., Any]] = follower.Follower._on_out_of_range
 def _sends_under_another_sequence(self: Any, batch: Any, **_arrived: Any) -> None:
     batch.state = pending_batch.BatchState.RESEQUENCE
     self._advance()
+
+
+def _outage_outlasts_the_delivery_timeout(simulated: Run) -> None:
+    """A producer is cut off until its oldest batch times out. Random outages seldom end at that moment."""
+    world = simulated.world
+    assert isinstance(simulated.workload, SdkWorkload), "it is about the SDK's producer"
+    simulated.workload.begin()
+    producer = simulated.workload._producers[0]
+    for _ in range(3):
+        world.run(3.0)
+        for broker in world.hosts:
+            world.network.cut(producer.host_id, broker)
+        world.run(producer._delivery_seconds - 0.5)
+        for broker in world.hosts:
+            world.network.break_between(producer.host_id, broker)
+        world.run(0.6)
+        world.network.repair_all()
 
 
 def _seeks_over_what_is_read_ahead(self: Any, key: Any, offset: int, **options: Any) -> None:
@@ -437,6 +455,16 @@ MUTANTS: Final = (
         ("duplicate",),
         found_by=4,
         clients="sdk",
+    ),
+    Mutant(
+        "a gap that the producer's own timeout made is reported as a loss (rule 19)",
+        partition_queue.PartitionQueue,
+        "_missing_batch",
+        lambda _queue, _batch, _error: None,
+        ("false-loss",),
+        found_by=2,
+        clients="sdk",
+        scenario=_outage_outlasts_the_delivery_timeout,
     ),
     Mutant(
         "what was read ahead before a seek is handed out after it",

@@ -10,11 +10,11 @@ from millpond._core.history.operations import FAIL, INFO, INVOKE, OK, Operation,
 from millpond._transport.producer.delivery import Delivery
 from millpond.client import Client as SdkClient
 from millpond.producer import BoundTopic, Producer, ProducerOptions
-from millpond.wire.errors import BufferFull, MillpondError, Outcome
+from millpond.wire.errors import BufferFull, MillpondError, Outcome, OutOfOrderSequence
 from millpond_broker.core.replication.leader import Acks
 from tests.sim.cluster.clients import Key, named
 from tests.sim.cluster.sdk import SdkProcess
-from tests.sim.cluster.world import World
+from tests.sim.cluster.world import Anomaly, World
 
 NAMES: Final[dict[Acks, Literal["all", "leader", "none"]]] = {
     Acks.ALL: "all",
@@ -140,6 +140,9 @@ class ProducerProcess(SdkProcess):
             try:
                 ack = await delivery
             except MillpondError as error:
+                if isinstance(error, OutOfOrderSequence) and self._acks is Acks.ALL:
+                    # Rule 19: this error reports a loss, and these runs lose nothing that acks="all" covers.
+                    raise Anomaly("false-loss", f"{value} failed with {error!r}") from error
                 is_certain = getattr(error, "outcome", Outcome.UNKNOWN) is Outcome.NOT_WRITTEN
                 self._tell(key, topic, value, FAIL if is_certain else INFO, error=repr(error))
             else:

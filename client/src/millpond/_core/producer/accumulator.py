@@ -53,7 +53,7 @@ BATCH_MARGIN_BYTES: Final = 256
 OPEN_SECONDS_MAX: Final = 1.0
 """How long an open batch accepts records. All records of a batch have the deadline of the first."""
 STICKY_SECONDS: Final = 0.1
-"""How long records without a key stay with a partition that has batches in flight, so that records sent
+"""How long records without a key stay with one partition while batches are in flight, so that records sent
 meanwhile share a batch. Spread over other partitions, each record would cost a message and a replicated
 write. The time must span many round trips, since each change of partition begins with a message of one
 record.
@@ -112,6 +112,8 @@ class AccumulatorOptions:
     """Seconds from when a record enters the buffer until it fails."""
     partitioner: Partitioner | None = None
     """For records sent without a partition. None: by key, and sticky for records without a key."""
+    linger: float | None = None
+    """The sender's `linger`. A partition's turn lasts at least this long, so that its batch can fill."""
 
 
 class Receipt:
@@ -507,7 +509,10 @@ class TopicIntake:
         self._batch_bytes = accumulator.options.batch_bytes
         self._sticky: PartitionQueue | None = None
         """The queue that gets the records without a key for now; see `sticky`."""
-        self._sticky_since = 0.0
+        self._sticky_until = 0.0
+        self._sticky_s = max(STICKY_SECONDS, min(accumulator.options.linger or 0.0, OPEN_SECONDS_MAX))
+        self._full_turns = 0
+        """How many turns, including the current one, last `_sticky_s` even if their partition is idle."""
         self._turn: int | None = None
         """Counts the turns of partitions, as an index into `_leaders`. None before the first turn."""
         self._leaders: Sequence[int] = ()
@@ -742,20 +747,26 @@ class TopicIntake:
     def sticky(self) -> PartitionQueue:
         """Return the queue for records without a key.
 
-        A partition keeps its turn while it has an open batch, until that batch is full. Without an open
-        batch, it keeps its turn only while it has batches in flight, up to STICKY_SECONDS after the turn
-        began. Partitions of avoided brokers get no turn.
+        A turn ends when the partition's batch is full, or after STICKY_SECONDS. It ends earlier if the
+        partition is idle, unless a record had to wait in any turn of the last round. Otherwise a slow broker,
+        which is rarely idle, would get the longest turns. Partitions of avoided brokers get no turn.
         """
         if self._avoided is not self.accumulator.avoided:
             self._find_leaders()
         queue = self._sticky
         now = self.accumulator.now
-        if queue is None or (
-            queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
-        ):
-            queue = self._sticky = self.accumulator.queue(self.view, self._partition_in_turn())
-            self._end_turn()
-            self._sticky_since = now
+        if queue is not None:
+            batch = queue.open
+            if queue.in_flight or (batch is not None and batch.created_at < now):
+                self._full_turns = len(self._leaders)
+            if now < self._sticky_until and (batch is not None or self._full_turns > 0):
+                return queue
+            # The batch waits for a connection. `diverting` can move it only until later records overtake it.
+            if batch is not None and not queue.confirmed and not queue.busy:
+                return queue
+        queue = self._sticky = self.accumulator.queue(self.view, self._partition_in_turn())
+        self._end_turn()
+        self._sticky_until = now + self._sticky_s
         return queue
 
     def _partition_in_turn(self) -> int:
@@ -771,6 +782,8 @@ class TopicIntake:
     def _end_turn(self) -> None:
         """Advance to the next partition, since the one in turn has got records."""
         self._turn = (self._turn or 0) + 1
+        if self._full_turns > 0:
+            self._full_turns -= 1
 
     # --- columns ----------------------------------------------------------------------------------------
 

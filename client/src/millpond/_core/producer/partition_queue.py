@@ -38,6 +38,8 @@ from millpond._core.producer.batch import BatchState, PendingBatch
 from millpond._core.producer.separating import is_separable, separate
 from millpond.wire.batch import Producer
 from millpond.wire.errors import (
+    BrokerNotReady,
+    DeliveryTimeout,
     MillpondError,
     Outcome,
     OutOfOrderSequence,
@@ -268,15 +270,17 @@ class PartitionQueue:
 
         Returns True if the broker refused the identity itself (ProducerFenced).
         """
-        batch.last_error = self.last_error = error
         out_of_order = isinstance(error, OutOfOrderSequence)
+        missing = self._missing_batch(batch, error)
+        if missing is None:  # otherwise the missing batch's error explains the delay
+            batch.last_error = self.last_error = error
         if not out_of_order and error.outcome is Outcome.UNKNOWN:
             # Brokers check sequence numbers before the append, so an out-of-order attempt was not written.
             batch.unknown = True
         if batch.settled:
             batch.state = BatchState.GIVEN_UP
         elif out_of_order:
-            self._on_out_of_order(batch, error)
+            self._on_out_of_order(batch, error, missing)
         elif _should_retry(error):
             # An unknown topic or partition is retried too, since the broker's metadata may be behind the
             # client's. If the topic was deleted, `Sender.follow` fails the batch.
@@ -292,15 +296,32 @@ class PartitionQueue:
         self._advance()
         return isinstance(error, ProducerFenced)
 
-    def _on_out_of_order(self, batch: PendingBatch, error: MillpondError) -> None:
+    def _missing_batch(self, batch: PendingBatch, error: MillpondError) -> PendingBatch | None:
+        """Return the earlier batch that the broker expects in place of `batch`.
+
+        Returns None if the error is not OutOfOrderSequence, or if the broker lacks an acknowledged batch.
+        """
+        if not isinstance(error, OutOfOrderSequence):
+            return None
+        missing = None
+        for earlier in self._batches_before(batch):
+            if earlier.base_sequence == error.expected:
+                missing = earlier
+            if earlier.state is BatchState.ACKED:
+                missing = None
+        return missing
+
+    def _on_out_of_order(
+        self, batch: PendingBatch, error: MillpondError, missing: PendingBatch | None
+    ) -> None:
         """Handle OutOfOrderSequence: the broker lacks a batch that precedes this one."""
         unresolved = (BatchState.SENT, BatchState.WAITING)
         if any(other.state in unresolved for other in self._batches_before(batch)):
             batch.state = BatchState.WAITING  # an earlier batch has not arrived yet
         elif batch.unknown:
             # An earlier attempt may be in the log, so a new sequence number could write it twice (invariant
-            # 4).
-            self.fail(batch, error)
+            # 4). OutOfOrderSequence is reported only if acknowledged records were lost (rule 19).
+            self.fail(batch, error if missing is None else _error_behind(missing))
         else:
             # The batch follows a hole, or a new leader lacks batches that were acknowledged with
             # acks="leader". In both cases this batch was not written.
@@ -419,6 +440,17 @@ class PartitionQueue:
                 failed.append((refused, refusal))
         for batch, error in reversed(failed):
             self.fail(batch, error)
+
+
+def _error_behind(missing: PendingBatch) -> MillpondError:
+    """Return the error for a batch that may be in the log, and cannot be retried because `missing` failed."""
+    if isinstance(missing.error, DeliveryTimeout):
+        reason = "an earlier batch of the partition timed out, so this one cannot be retried"
+        error = DeliveryTimeout(timeout=missing.error.timeout, reason=reason, retriable=True)
+        error.__cause__ = missing.error
+        return error
+    reason = "an earlier batch of the partition was rejected, so this unacknowledged one cannot be retried"
+    return BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN)
 
 
 def _should_retry(error: MillpondError) -> bool:

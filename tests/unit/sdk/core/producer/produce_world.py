@@ -26,6 +26,7 @@ from millpond.wire.errors import (
     NotEnoughReplicasAfterAppend,
     NotLeader,
     Outcome,
+    OutOfOrderSequence,
     RecordTooLarge,
     StorageFull,
 )
@@ -385,6 +386,7 @@ class World:
             for number, (batch, index) in enumerate(sent):
                 assert batch.settled
                 part, at = batch.places.get(index, (batch, index))
+                assert not isinstance(part.error, OutOfOrderSequence), "rule 19: nothing acknowledged is lost"
                 if part.error is None:
                     offset = part.ack(at).offset
                     assert values[offset] == number, f"{number} was acknowledged at {offset}"

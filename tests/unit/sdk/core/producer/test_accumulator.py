@@ -17,8 +17,9 @@ from millpond._core.producer.accumulator import (
     TopicIntake,
 )
 from millpond._core.producer.batch import BatchState, PendingBatch, UnawaitedFailures
-from millpond._core.producer.partition_queue import Identity, PartitionQueue
+from millpond._core.producer.partition_queue import SEQUENCE_MODULUS, Identity, PartitionQueue
 from millpond.errors import (
+    BrokerNotReady,
     BufferFull,
     DeliveryTimeout,
     NotEnoughReplicas,
@@ -49,11 +50,16 @@ def cluster(config: dict[str, str]) -> ClusterView:
 
 
 def intake(
-    clock: Clock, *, batch_bytes: int = 1000, buffer_bytes: int = 10_000, **config: str
+    clock: Clock,
+    *,
+    batch_bytes: int = 1000,
+    buffer_bytes: int = 10_000,
+    linger: float | None = None,
+    **config: str,
 ) -> TopicIntake:
     turns = iter(range(1_000_000))
     accumulator = Accumulator(
-        AccumulatorOptions(batch_bytes=batch_bytes, buffer_bytes=buffer_bytes),
+        AccumulatorOptions(batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger),
         begin_tick=clock.tick,
         choose=lambda count: next(turns) % count,
     )
@@ -103,6 +109,19 @@ def test_records_without_a_key_stay_for_a_moment_where_a_batch_is_under_way() ->
     clock.now += STICKY_SECONDS
     topic = intake(clock)
     assert [send().queue.partition for _ in range(3)] == [0, 1, 2], "nothing is under way"
+
+
+@pytest.mark.parametrize(("linger", "records"), [(None, 2), (0.5, 9)])
+def test_a_turn_lasts_as_long_as_its_batch_lingers(linger: float | None, records: int) -> None:
+    clock = Clock()
+    topic = intake(clock, linger=linger)
+    first, _ = add(topic)
+    first.queue.confirmed = True
+    for _ in range(records):
+        topic.accumulator.end_tick()
+        clock.now += 0.06
+        add(topic)
+    assert len(first) == records
 
 
 def test_all_records_of_a_tick_share_one_timestamp() -> None:
@@ -315,10 +334,56 @@ def test_behind_a_hole_a_batch_gets_another_sequence_only_if_it_is_nowhere() -> 
     assert queue.holed
     queue.refused(second, refused_out_of_order())
     assert second.settled, "its first attempt may be in the log yet"
-    assert second.error is not None
+    assert isinstance(second.error, BrokerNotReady), "no acknowledged record was lost"
+    assert second.error.outcome is Outcome.UNKNOWN
     queue.refused(third, refused_out_of_order())
     assert not third.settled
     assert (list(queue.ready), queue.identity, queue.retired) == ([third], None, Identity(7, 0))
+
+
+def resent_after_a_timeout() -> tuple[PartitionQueue, list[PendingBatch]]:
+    """Three batches got no response. The first has timed out, and the others were sent again."""
+    queue, batches = queue_with(3)
+    for batch in batches:
+        queue.unanswered(batch)
+    queue.give_up(batches[0], DeliveryTimeout(timeout=1.0))
+    for batch in batches[1:]:
+        queue.sent(batch, 9)
+    return queue, batches
+
+
+def test_batches_behind_one_that_timed_out_time_out_too_and_are_not_renumbered() -> None:
+    """Rule 19."""
+    queue, (_, *later) = resent_after_a_timeout()
+    for batch in later:
+        queue.refused(batch, refused_out_of_order())
+        assert isinstance(batch.error, DeliveryTimeout)
+        assert (batch.error.retriable, batch.error.outcome, batch.error.timeout) == (True, Outcome.UNKNOWN, 1)
+    assert queue.idle
+    assert queue.last_error is None
+
+
+def test_a_lost_batch_is_reported_even_if_another_one_has_timed_out() -> None:
+    """Rule 19. The broker expects a batch that was acknowledged before these."""
+    queue, (_, second, _) = resent_after_a_timeout()
+    queue.refused(second, OutOfOrderSequence(producer_id=7, sequence=1, expected=SEQUENCE_MODULUS - 1))
+    assert isinstance(second.error, OutOfOrderSequence)
+
+
+def test_a_lost_batch_behind_one_that_timed_out_is_reported() -> None:
+    """Rule 19."""
+    queue, (_, second, third) = resent_after_a_timeout()
+    queue.acked(second, 11)
+    queue.refused(third, refused_out_of_order())
+    assert isinstance(third.error, OutOfOrderSequence)
+
+
+def test_a_batch_that_only_waits_for_an_earlier_one_names_the_error_of_that_one() -> None:
+    queue, (first, second) = queue_with(2)
+    queue.broker = 1
+    queue.refused(first, StorageFull(path="/"))
+    queue.refused(second, refused_out_of_order())
+    assert isinstance(second.late(1.0).__cause__, StorageFull)
 
 
 def test_a_batch_given_up_and_acknowledged_all_the_same_leaves_no_hole() -> None:
