@@ -182,7 +182,9 @@ class Message(Record[K, V], Generic[K, V]):
 
     @property
     def id(self) -> str:
-        """The message's id, which is the same at every attempt."""
+        """The topic, partition and offset, which are the same at every attempt. A restored or recreated topic
+        reuses them, so deduplicate by an ID that the producer has put in the message.
+        """
         return f"{self.topic}-{self.partition}-{self.offset}"
 
     @property
