@@ -42,6 +42,7 @@ from millpond._core.consumer.options import check_group, checked_group_durations
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
+from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
 from millpond._runtime.own_loop import clock_of
 from millpond._transactions.offsets import ConsumerPart
@@ -85,6 +86,8 @@ COMMIT_SECONDS: Final = 5.0
 """The timeout for the last commit and for leaving the group."""
 LEAVE_SECONDS: Final = 1.0
 """The timeout for leaving if nothing is left to commit. If leaving fails, the group waits out the session."""
+ABANDONED_SECONDS: Final = 5.0
+"""An earlier consumer of the same client and group seems abandoned after this long without being read."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -227,6 +230,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         )
         self._is_asked = False
         """Whether the program is waiting for records."""
+        self._read_at = self._now()
+        """When the program's latest request for records returned."""
+        self._earlier_members: dict[GroupConsumer[Any, Any], float] = {}
+        """The client's earlier consumers of this group, each with its `_read_at` when this one was opened."""
         self._postponed: list[StartReading] = []
         """Assignments that wait while the program still processes records of partitions that were lost. Where
         to start may depend on how far it gets (rule G7).
@@ -239,6 +246,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     # --- opening and closing ---------------------------------------------------------------------------
 
     async def _open(self) -> None:
+        self._earlier_members = {
+            child: child._read_at  # noqa: SLF001 - of this class
+            for child in self._connection.children.values()
+            if isinstance(child, GroupConsumer) and child._group == self._group  # noqa: SLF001 - likewise
+        }
         self._connection.adopt(self, _LeaveGroupAtExit(self))
         deadline = self._connection.deadline(None)
         if self._stop is not None:  # the end includes partitions that were just added
@@ -318,6 +330,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         return max(0.0, began + timeout - self._now())
 
     async def _end(self, timeout: float | None) -> None:
+        self._earlier_members.clear()
         began = self._now()
         try:
             leave_s = COMMIT_SECONDS if timeout is None else min(timeout, COMMIT_SECONDS)
@@ -600,6 +613,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             raise
         finally:
             self._is_asked = False
+            self._read_at = self._now()
         if result:
             self._share.handed_out(what)
         return result
@@ -684,6 +698,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """
         if self._member.failure is not None:
             raise self._member.failure
+        if self._earlier_members:
+            self._warn_of_abandoned_member()
         if self._callbacks.are_due:
             await self._callbacks.call_due(self._fetcher.cursors.__contains__)
             return True
@@ -713,6 +729,24 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._check()
         return True
 
+    def _warn_of_abandoned_member(self) -> None:
+        """Warn once if an earlier consumer holds partitions, and was not read since this one was opened."""
+        for other, read_at in list(self._earlier_members.items()):
+            if other._closed or other._is_asked or other._read_at != read_at:  # noqa: SLF001 - of this class
+                del self._earlier_members[other]
+            elif (unread_s := self._now() - read_at) >= ABANDONED_SECONDS:
+                wanted = assign(self._connection.view, self._subscription).wanted
+                if any(key in wanted for key in other.assignment):
+                    _log.warning(
+                        "this consumer gets no records from the partitions of group %r that an earlier"
+                        " consumer of the same client holds, which has not been read for %.0f s; close that"
+                        " consumer, or close the client if you no longer have it",
+                        self._group,
+                        unread_s,
+                    )
+                    self._earlier_members.clear()
+                    return
+
     async def seek(self, topic: str, partition: int, **where: Any) -> None:
         """Seek as in `Consumer.seek`.
 
@@ -720,7 +754,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """
         self._check()
         offset = where.get("offset")
-        if isinstance(offset, int):
+        if offset is not None:
+            offset = checked_offset(offset, "offset")
             to_verify = self._share.offsets_past_known_end({self._cursor_of(topic, partition): offset})
             deadline = self._connection.deadline(where.get("timeout"))
             for error in await past_the_end(self._connection, to_verify, deadline):
