@@ -19,6 +19,7 @@ from millpond._transport.channel import Link, may_have_arrived
 from millpond._transport.connection import METADATA, NOTHING
 from millpond._transport.producer.stream import PRODUCE
 from millpond._transport.stream_pump import read_response
+from millpond._transport.tls import NOT_A_BROKER
 from millpond.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -77,6 +78,16 @@ async def test_a_new_client_neither_waits_for_dead_addresses_nor_examines_them(p
         async with connect(cutting, hung.address, alive.address) as client:
             assert client.connection.view.brokers[1].address == alive.address
     examine.assert_not_called()
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_a_port_that_closes_each_connection_is_not_reported_as_refusing_it(host):
+    """A Kafka port does that. gRPC also tries localhost over IPv6, where the connection is refused."""
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        address = f"{host}:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(ClusterUnavailable) as failed:
+            await millpond.connect(address, timeout=1)
+    assert failed.value.tried == {address: NOT_A_BROKER}
 
 
 async def test_a_client_that_lost_its_watch_does_not_wait_for_a_silent_broker(pair):

@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from socket import socket as Socket  # noqa: N812 - it is a class
 from typing import Any, Final, TypeAlias
+from urllib.parse import unquote
 
 import grpc
 import grpc.aio
@@ -24,7 +25,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond import _system
-from millpond._core.cluster_view import NotTrusted, Unreached, is_turned_away
+from millpond._core.cluster_view import Unreached, is_turned_away
 from millpond._runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._runtime import grpc_noise, process
 from millpond._streams.frame_socket import FrameSocket, connect, framed
@@ -441,6 +442,9 @@ class Link:
             # text for that differs with the step in which it happens.
             self._is_late |= _NEVER_CONNECTED in details.lower() and not isinstance(reason, Unreached)
             is_explained = isinstance(reason, Unreached) or reason == _TIMED_OUT
+            # A name may have several IP addresses, as localhost has, and gRPC reports only one failure.
+            if reason is Unreached.REFUSED and " ipv" in details and self.address not in unquote(details):
+                is_explained = False
             self.may_be_untrusted = _NEVER_CONNECTED in details.lower() and not is_explained
             return ClusterUnavailable(tried={self.address: reason})
         if code is grpc.StatusCode.UNIMPLEMENTED:
@@ -455,8 +459,8 @@ class Link:
             return ClusterUnavailable(tried={self.address: "the call was cancelled"})
         return InternalError(reason=f"{what} at {self.address}: {code.name} {details}")
 
-    async def diagnose(self) -> NotTrusted | None:
-        """If TLS caused the latest failure, return what is wrong; otherwise None. This may take seconds."""
+    async def diagnose(self) -> str | None:
+        """Return the cause of the latest failure if gRPC has hidden it, else None. This may take seconds."""
         return await why_unreached(self.address, self._tls) if self.may_be_untrusted else None
 
     def _callable(self, service: ServiceDescriptor, method: str, kind: str, *, is_raw: bool = False) -> Any:

@@ -15,6 +15,7 @@ from millpond._background import Tasks
 from millpond._core.cluster_view import NotReady, NotTrusted, Unreached
 from millpond._streams.race import race
 from millpond._transport.channel import Link
+from millpond._transport.tls import NOT_A_BROKER
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -170,13 +171,14 @@ class Search:
                 reason = NotReady(error)
             case Unauthenticated():
                 self.refusal = error
-        # Keep an earlier diagnosis of TLS, which says more than this error.
-        if not (link.may_be_untrusted and isinstance(self.tried.get(link.address), NotTrusted)):
+        # Keep an earlier diagnosis, which says more than this error.
+        earlier = self.tried.get(link.address)
+        if not (link.may_be_untrusted and (isinstance(earlier, NotTrusted) or earlier is NOT_A_BROKER)):
             self.tried[link.address] = reason
 
     async def diagnose(self) -> None:
-        """Check whether TLS has caused the failures. That may take seconds, so call it only if all have
-        failed.
+        """Look for causes that gRPC hides, such as TLS. That may take seconds, so call it only if all
+        addresses have failed.
         """
 
         async def examine(link: Link) -> None:

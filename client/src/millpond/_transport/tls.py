@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import grpc
 
-from millpond._core.cluster_view import NotTrusted
+from millpond._core.cluster_view import NotTrusted, Unreached
 from millpond._streams.frame_socket import connect
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.text_files import text_of
@@ -205,6 +205,10 @@ NEEDS_NO_TLS: Final = NotTrusted(
 NEEDS_CERTIFICATE: Final = NotTrusted(
     "it requires a certificate of the client: give certificate and key (MILLPOND_CERTIFICATE, MILLPOND_KEY)"
 )
+NOT_A_BROKER: Final = (
+    "it accepts connections, but does not respond as a broker; it may be a port for Kafka or MQTT clients"
+)
+"""Not a permanent failure, since a proxy behaves the same while its broker is down."""
 # OpenSSL's codes for a certificate that fails verification.
 _X509_EXPIRED: Final = 10
 _X509_NOT_YET_VALID: Final = 9
@@ -216,11 +220,12 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL", "R
 """OpenSSL's reasons for a handshake with a peer that does not speak TLS."""
 
 
-async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | None:
-    """Return why client and broker cannot agree on TLS, or None if that is not the reason."""
+async def why_unreached(address: str, tls: ClientTls | None) -> str | None:
+    """Connect to an address again, and return what is wrong with it, or None if nothing is found."""
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     context = _unverified_context() if tls is None else tls.context
+    made = None
     try:
         async with asyncio.timeout(EXAMINE_SECONDS_MAX):
             made = await connect(host, int(port), may_block=True)
@@ -239,7 +244,11 @@ async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | Non
         if error.reason in _NO_TLS:
             return None if tls is None else NEEDS_NO_TLS
         return NEEDS_TLS if tls is None else _why_refused(tls)
-    except (OSError, ValueError):  # such as a time-out, or a reset: not a matter of TLS
+    except ConnectionRefusedError:
+        return Unreached.REFUSED
+    except OSError:  # such as a timeout, or a reset: not a matter of TLS
+        return None if made is None else NOT_A_BROKER
+    except ValueError:
         return None
     return None if is_accepted else _why_refused(tls)
 

@@ -42,13 +42,12 @@ def codec_named(name: str | None) -> Codec:
         codec = Codec[name.upper()]
     except KeyError:
         raise ValueError(f"unknown compression {name!r}; choose none, gzip, lz4 or zstd") from None
-    if codec is Codec.SNAPPY:
-        raise UnsupportedFormat(what="snappy compression is not installed; use lz4 or zstd")
+    _codec_functions(codec)  # raises for snappy
     return codec
 
 
 def compress(codec: Codec, data: bytes) -> bytes:
-    """Compress `data` to one block. Raises UnsupportedFormat for a codec that is not installed."""
+    """Compress `data` to one block. Raises UnsupportedFormat for snappy."""
     return _codec_functions(codec)[0](data)
 
 
@@ -56,7 +55,7 @@ def decompress(codec: Codec, block: bytes | memoryview, size_bytes: int) -> byte
     """Decompress a block that has `size_bytes` bytes uncompressed, allocating at most twice that size.
 
     The caller must have limited `size_bytes`. Raises CorruptBatch if the block is damaged or has another
-    size, and UnsupportedFormat for a codec that is not installed.
+    size, and UnsupportedFormat for snappy.
     """
     data = _codec_functions(codec)[1](block, size_bytes)
     if len(data) != size_bytes:
@@ -154,5 +153,5 @@ _CODECS: Final = MappingProxyType[Codec, tuple[_Compress, _Decompress]](
 
 def _codec_functions(codec: Codec) -> tuple[_Compress, _Decompress]:
     if codec not in _CODECS:
-        raise UnsupportedFormat(what=f"{codec.name.lower()} compression is not installed")
+        raise UnsupportedFormat(what=f"millpond does not store {codec.name.lower()} batches; use lz4 or zstd")
     return _CODECS[codec]

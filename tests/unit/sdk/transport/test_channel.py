@@ -34,6 +34,15 @@ async def test_a_connection_counts_as_refused_only_if_it_was_never_made(details,
     assert (error.tried[ADDRESS] is Unreached.REFUSED) == was_never_connected
 
 
+@pytest.mark.parametrize(("address", "is_examined"), [(ADDRESS, False), ("localhost:7070", True)])
+async def test_a_refusal_at_one_ip_address_of_a_name_does_not_explain_the_failure(address, is_examined):
+    link = Link(address, "test", lambda: None)
+    metadata = grpc.aio.Metadata()
+    link.error_of(grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, metadata, metadata, NEVER_MADE), "Fetch")
+    await link.close()
+    assert link.may_be_untrusted == is_examined
+
+
 async def test_a_write_that_failed_as_its_stream_ended_is_a_broken_connection():
     """By gRPC it is an internal error, as if the broker had failed, and nobody would try again."""
     link = Link(ADDRESS, "test", lambda: None)

@@ -254,7 +254,7 @@ class TestRefusing:
 
     def test_snappy_is_a_valid_batch_that_this_installation_cannot_read(self) -> None:
         batch = parse_batch(with_body(Attributes.COLUMNS | Codec.SNAPPY, 1, 4, bytes(4)).data)
-        with pytest.raises(UnsupportedFormat, match="snappy compression is not installed"):
+        with pytest.raises(UnsupportedFormat, match="snappy"):
             decode_batch(batch)
 
     @pytest.mark.parametrize("codec", INSTALLED)
