@@ -343,6 +343,8 @@ FENCES: Final = (
     Fence(
         "msgspec",
         (
+            "millpond._core.older_records",
+            "millpond._core.type_tags",
             "millpond._core.typed_json",
             "millpond._jobs",
             "millpond.tasks",

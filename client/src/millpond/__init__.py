@@ -14,8 +14,11 @@ if TYPE_CHECKING:
     from millpond import sync as sync
     from millpond._core.consumer.arrow import ArrowRecords
     from millpond._core.consumer.record_batch import RecordBatch
+    from millpond._core.key_forms import Plain
     from millpond._core.keys.entries import Entry, Write
+    from millpond._core.serde_warnings import SerializationWarning
     from millpond._core.serdes import Serde, SerdeContext
+    from millpond._core.type_serdes import JsonUnion
     from millpond._core.typed_json import Json
     from millpond.changes import Changes
     from millpond.client import Client, connect
@@ -51,9 +54,11 @@ __all__ = [
     "Entry",
     "Headers",
     "Json",
+    "JsonUnion",
     "LazyTable",
     "Message",
     "MillpondError",
+    "Plain",
     "Producer",
     "Record",
     "RecordBatch",
@@ -63,6 +68,7 @@ __all__ = [
     "SendResult",
     "Serde",
     "SerdeContext",
+    "SerializationWarning",
     "Table",
     "TopicPartition",
     "Transaction",
@@ -84,10 +90,12 @@ _AT_FIRST_USE = {
     "Delivery": "millpond.producer",
     "Duration": "millpond.wire.durations",
     "Json": "millpond._core.typed_json",
+    "JsonUnion": "millpond._core.type_serdes",
     "Entry": "millpond._core.keys.entries",
     "LazyTable": "millpond.lazy_table",
     "Message": "millpond.worker",
     "MillpondError": "millpond.wire.errors",
+    "Plain": "millpond._core.key_forms",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",
     "RemoteFailure": "millpond.runner",
@@ -96,6 +104,7 @@ _AT_FIRST_USE = {
     "SendResult": "millpond.producer",
     "Serde": "millpond._core.serdes",
     "SerdeContext": "millpond._core.serdes",
+    "SerializationWarning": "millpond._core.serde_warnings",
     "Table": "millpond.table",
     "Transaction": "millpond.transaction",
     "VersionConflict": "millpond.wire.errors",

@@ -11,6 +11,7 @@ import io
 import json
 from base64 import b64encode
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
 from millpond._core.models import is_model
@@ -25,7 +26,7 @@ from millpond.wire.avro.reading import Reader
 from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.durations import Duration
-from millpond.wire.errors import InvalidRecord
+from millpond.wire.errors import InvalidRecord, UnknownSchema
 from millpond.wire.protobuf import position_of
 from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed
 
@@ -206,7 +207,8 @@ class Avro(_SchemaSerde[T]):
     With a `schema`, values that were written with another version are converted to that schema when read. A
     time that `datetime` cannot hold is read as a plain number, and can be written as one. If the schema is a
     model class, the Avro schema follows the model's JSON form, so its times, enums and bytes are strings.
-    Keys that the schema does not have are left out.
+    Keys that the schema does not have are left out. A field with a `default_factory` has the empty value of
+    its type as its Avro default; Python readers call the factory instead.
     """
 
     def __init__(
@@ -222,6 +224,10 @@ class Avro(_SchemaSerde[T]):
         self._model: Json[Any] | None = Json(schema) if is_model(schema) else None
         document = schema if self._model is None else json.dumps(avro_schema_of(self._model.schema()))
         super().__init__(client, _schema_of(document, "AVRO"), subject=subject, register=register)
+        self._without_filled_defaults = self._model and _schema_of(
+            avro_schema_of(self._model.schema(), fills_defaults=False), "AVRO"
+        )
+        """The schema that earlier releases derived from the model. A subject that has it keeps using it."""
         self._library = fastavro
         self._parsed: dict[int, Any] = {}
         """The schemas to write with, by their ids."""
@@ -253,6 +259,12 @@ class Avro(_SchemaSerde[T]):
         value: T = plain if self._model is None else self._model.decode(json.dumps(plain).encode())
         return value
 
+    async def _resolve_version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+        if self._without_filled_defaults not in (None, self._own):
+            with suppress(UnknownSchema):
+                return await admin.find_schema(subject, cast("Schema", self._without_filled_defaults))
+        return await super()._resolve_version(subject, admin)
+
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
         its = await avro_type(version.schema, admin)
@@ -262,7 +274,7 @@ class Avro(_SchemaSerde[T]):
         schema, _ = await admin.get_schema_by_id(schema_id)
         writer = await avro_type(schema, admin)
         reader = await avro_type(self._own, admin) if isinstance(self._own, Schema) else writer
-        return Reader(writer, reader, self._converter)
+        return Reader(writer, reader, self._converter, omits_defaults=self._model is not None)
 
     def _converter(self, its: Type) -> Callable[[Any], Any] | None:
         """Return the function that makes a `datetime`, `Decimal` and so on of a logical type's values."""

@@ -37,7 +37,7 @@ from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.draft import current_draft, differs
 from millpond._core.retry import Deadline
 from millpond._core.scopes import entered
-from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with
+from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with, table_key_deserializer
 from millpond._core.table_values import TableValues
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.opening import Openable
@@ -136,7 +136,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self._deserializers: dict[str, Any] = {
             "key_deserializer": None
             if key_deserializer is None
-            else _HashableKeyDeserializer(key_deserializer),
+            else _HashableKeyDeserializer(table_key_deserializer(key_serializer, key_deserializer)),
             "value_deserializer": value_deserializer,
         }
         decode_key, decode_value = (

@@ -6,15 +6,18 @@ import asyncio
 import math
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
 from typing import Any, Literal
 from uuid import UUID, uuid4
 
 import pydantic
 import pytest
 
-from millpond import Json, embedded
+from millpond import Json, Plain, embedded
 from millpond.errors import DeserializationError, IncompatibleSchema, InvalidRecord
 from millpond.serde import Avro, JsonSchema
+from millpond.wire.avro.from_json_schema import avro_schema_of
 from tests.integration.schemas.models import Item, Order, Price, price_of
 from tests.support.waiting import block_until
 
@@ -234,3 +237,69 @@ async def test_a_set_is_refused_in_a_key_because_its_order_varies(client, name, 
         await producer.send(name, tags)
         with pytest.raises(InvalidRecord, match="sorted tuple"):
             await producer.send(name, tags, key=tags)
+
+
+@pytest.mark.parametrize("serde", [Avro, JsonSchema])
+async def test_a_dataclass_gains_fields_that_switch_it_to_pydantic(client, name, serde):
+    fields = {"body": (bytes, b"abcd"), "at": (datetime, datetime(2026, 1, 2, tzinfo=UTC))}
+    old = dataclass_with("Scan", **fields)
+    new = dataclass_with("Scan", **fields, tax=(Decimal, Decimal(0)), file=(Path | None, None))
+    await client.admin.create_topic(name, partitions=1)
+    for kind, register in (old, True), (new, True), (new, False):
+        async with client.producer(value_serializer=serde(client, kind, register=register)) as producer:
+            await producer.send(name, kind())
+    async with client.consumer(name, value_deserializer=serde(client, new), stop="end") as consumer:
+        assert [record.value async for record in consumer] == [new()] * 3
+
+
+class Node(pydantic.BaseModel):
+    children: list[Node] = []
+
+
+async def test_a_recursive_model_gains_a_field(client, name):
+    await client.admin.register_schema(name, Node)
+
+    class Node2(pydantic.BaseModel):
+        children: list[Node2] = []
+        weight: int = 0
+
+    assert (await client.admin.register_schema(name, Node2)).version == 2
+
+
+async def test_an_avro_subject_keeps_the_schema_of_an_earlier_release_and_gains_a_factory(client, name):
+    fields = {"id": (UUID, pydantic.Field(default_factory=uuid4))}
+    old = pydantic.create_model("Sale", **fields)
+    new = pydantic.create_model(
+        "Sale", **fields, tags=(list[str], pydantic.Field(default_factory=lambda: ["a"]))
+    )
+    released = avro_schema_of(Json(old).schema(), fills_defaults=False)
+    assert released["fields"] == [{"name": "id", "type": "string"}]
+    await client.admin.create_topic(name, partitions=1)
+    await Avro(client, released, register=True).prepare(name)
+    sales = [old(), new(tags=[])]
+    for sale in sales:
+        serde = Avro(client, type(sale), register=type(sale) is new)
+        async with client.producer(value_serializer=serde) as producer:
+            await producer.send(name, sale)
+    async with client.consumer(name, value_deserializer=Avro(client, new), stop="end") as consumer:
+        assert [record.value async for record in consumer] == [new(id=sales[0].id, tags=["a"]), sales[1]]
+
+
+async def test_a_table_leaves_out_keys_of_the_other_form(client, name, tmp_path):
+    plain, quoted = UUID(int=1), UUID(int=2)
+    keys = [str(plain).encode(), Json(UUID).encode(quoted)]
+    forms = [
+        ({"key_serializer": Plain(UUID), "key_deserializer": Plain(UUID)}, [plain]),
+        ({"key_serializer": UUID, "key_deserializer": UUID}, [quoted]),
+    ]
+    await client.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
+    async with client.producer() as producer:
+        await producer.send_many(name, [b"a", b"b"], keys=keys)
+    with embedded.open(tmp_path / "queue", config={"cleanup_policy": "compact"}) as queue:
+        for key in keys:
+            queue.produce(b"a", key=key)
+        for options, expected in forms:
+            async with client.table(name, **options) as table:
+                assert list(table) == expected
+            with queue.table(**options) as local:
+                assert list(local) == expected

@@ -7,7 +7,11 @@ import inspect
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
+
+TAG: Final = "@type"
+"""The property that names the class of a union's value. No Python field has this name."""
 
 _CONTAINER: Final = re.compile(r"\b(?!Optional|Union|InitVar|Annotated)\w+\[.*\]")
 _ALLOWS_BYTES: Final = re.compile(r"\b(bytes|bytearray|memoryview|Buffer|Any|object|_empty)\b")
@@ -23,6 +27,29 @@ def is_model(kind: object) -> bool:
 def is_pydantic(kind: object) -> bool:
     """Whether this is a class that Pydantic validates."""
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
+
+
+def union_members(kind: Any) -> list[Any]:
+    """Return the members of a union, except None. Other types have none."""
+    if get_origin(kind) not in (Union, UnionType):
+        return []
+    return [member for member in get_args(kind) if member is not NoneType]
+
+
+def underlying_type(given: Any) -> Any:
+    """Unwrap a NewType, a `type` alias and `| None`."""
+    if isinstance(given, NewType):
+        return underlying_type(given.__supertype__)
+    if type(given).__name__ == "TypeAliasType":  # Python 3.11 lacks the class
+        return underlying_type(given.__value__)
+    members = union_members(given)
+    return underlying_type(members[0]) if len(members) == 1 else given
+
+
+def bare_type(given: Any) -> Any:
+    """Like `underlying_type`, but also unwrap `Annotated`."""
+    kind = underlying_type(given)
+    return bare_type(kind.__origin__) if get_origin(kind) is Annotated else kind
 
 
 def takes_bytes(model: Any) -> bool:

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from enum import Enum
+from numbers import Number
 from typing import Any
 
+from millpond._core.arrays import is_numpy
+from millpond._core.model_unions import Rivals
 from millpond._core.models import is_model
+from millpond._core.strings import is_string_like
 
 
 def check_nothing_lost(sent: Any, read: Any, path: str) -> None:
@@ -47,13 +52,60 @@ def check_same_classes(sent: Any, read: Any, path: str) -> None:
             check_same_classes(part, read_parts[name], f"{path}.{name}")
 
 
+def check_union_members(sent: Any, read: Any, rivals: Rivals, path: str) -> None:
+    """Raise TypeError if a member of a union would be read as another member."""
+    if isinstance(sent, set | frozenset) and isinstance(read, set | frozenset):
+        pairs = [("item", lost, found) for lost in sent - read for found in read - sent]
+    else:
+        read_parts = _parts_of(read)
+        sent_parts = _parts_of(sent)
+        if isinstance(sent, Mapping) and len(sent_parts) == len(read_parts):  # the keys may be converted
+            read_parts = dict(zip(sent_parts, read_parts.values(), strict=True))
+        pairs = [(name, part, read_parts[name]) for name, part in sent_parts.items() if name in read_parts]
+    others = rivals.get(type(read), set())
+    if next((kind for kind in type(sent).__mro__ if kind is type(read) or kind in others), None) in others:
+        names = f"{type(sent).__name__} would be read as {type(read).__name__}"
+        raise TypeError(f"{names}; give the union a discriminator - at `{path}`")
+    for name, sent_part, read_part in pairs:
+        check_union_members(sent_part, read_part, rivals, f"{path}.{name}")
+
+
+def changes(sent: Any, read: Any, path: str) -> Iterator[str]:
+    """Describe how a value changes. A conversion to the annotated type, as from a tuple, is no change."""
+    sent_parts, read_parts = _parts_of(sent), _parts_of(read)
+    if not (sent_parts or read_parts):
+        if type(read) is str and not isinstance(sent, str | Enum) and not is_string_like(sent):
+            yield f"`{path}` is sent as {type(sent).__name__} and read as str"
+        elif _are_comparable(sent, read) and sent != read:
+            yield f"`{path}` is changed again by a validator or `__post_init__`"
+    elif isinstance(sent, list | tuple) and isinstance(read, list | tuple) and len(sent) != len(read):
+        yield f"the length of `{path}` changes"
+    elif not isinstance(read, set | frozenset):
+        fields = getattr(type(sent), "model_fields", {})
+        for name, part in sent_parts.items():
+            if name in read_parts and not (name in fields and _is_excluded(fields[name])):
+                yield from changes(part, read_parts[name], f"{path}.{name}")
+            elif name not in read_parts and type(sent) is not type(read) and is_model(type(read)):
+                yield f"`{path}.{name}` is dropped, since {type(read).__name__} has no such field"
+
+
+def _are_comparable(sent: object, read: object) -> bool:
+    if isinstance(sent, Number) and isinstance(read, Number):  # such as an int for a float
+        return type(sent) in (type(read), int)
+    return type(sent) is type(read) and not is_numpy(type(sent)) and type(sent).__eq__ is not object.__eq__
+
+
+def _is_excluded(field: Any) -> bool:
+    return bool(field.exclude or getattr(field, "exclude_if", None))
+
+
 def _check_pydantic_fields(sent: Any, read: Any, path: str) -> None:
     if not (isinstance(sent, type(read)) or isinstance(read, type(sent))):
         names = f"{type(sent).__name__} would be read as {type(read).__name__}"
         raise TypeError(f"{names}; give the union a discriminator - at `{path}`")
     fields = type(sent).model_fields
     for name in sorted({*fields, *sent.model_fields_set} - read.model_fields_set):
-        is_excluded = name in fields and (fields[name].exclude or getattr(fields[name], "exclude_if", None))
+        is_excluded = name in fields and _is_excluded(fields[name])
         if not is_excluded and getattr(sent, name) != getattr(read, name, None):
             reason = "it belongs to a subclass, or is written under a name that is not read"
             raise ValueError(f"a field would be lost: {reason} - at `{path}.{name}`")

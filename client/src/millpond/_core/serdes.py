@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from millpond._core.key_forms import Plain, Quoted, has_plain_form, one_form
 from millpond._core.models import is_model, takes_bytes
-from millpond._core.type_serdes import ModelUnion, Text, serde_of, underlying_type
+from millpond._core.type_serdes import JsonUnion, Text, UnionOf, serde_of, serde_type
 from millpond._core.typed_json import Json
 from millpond.wire.record import NO_HEADERS, Headers
 
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 MaybeNone: TypeAlias = Any
 """`Order | MaybeNone` is checked as an `Order`, and lets a handler choose whether it expects None too."""
@@ -49,14 +49,9 @@ class Serde(Protocol[T]):
         """Deserialize a key or value."""
 
 
-class _UnionType(Protocol[T_co]):
-    @property
-    def __args__(self) -> tuple[T_co, ...]: ...
-
-
 # `bytes` fits in two ways, which leaves T undecided. So signatures use Key and Value, which have a default.
-Serializer = Callable[[T], bytes | None] | Serde[T] | type[T] | _UnionType[T]
-Deserializer = Callable[[bytes], T] | Serde[T] | type[T] | _UnionType[T]
+Serializer = Callable[[T], bytes | None] | Serde[T] | type[T] | UnionOf[T]
+Deserializer = Callable[[bytes], T] | Serde[T] | type[T] | UnionOf[T]
 
 Encode = Callable[[Any, SerdeContext], bytes | None]
 Decode = Callable[[bytes, SerdeContext], Any]
@@ -64,7 +59,7 @@ Decode = Callable[[bytes, SerdeContext], Any]
 
 def encode_with(serializer: Serializer[Any], what: str) -> Encode:
     """Turn a serializer into one function. Raises TypeError, which names `what`, for anything else."""
-    given = underlying_type(serializer)
+    given = serde_type(serializer)
     if is_model(given) and takes_bytes(given):
         raise TypeError(
             f"{what}= got a class that is made from bytes, so as a deserializer it would not read JSON; "
@@ -75,15 +70,24 @@ def encode_with(serializer: Serializer[Any], what: str) -> Encode:
 
 def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
     """Turn a deserializer into one function. Raises TypeError as `encode_with` does."""
-    given = underlying_type(deserializer)
+    given = serde_type(deserializer)
     parses_bytes = given is int or given is float  # these also read what JSON does not, such as b"007"
     serde = None if parses_bytes else serde_of(given)
     return _function_of(serde or given, "decode", what)
 
 
+def table_key_deserializer(serializer: Serializer[Any] | None, deserializer: Any) -> Any:
+    """Return a deserializer that reads only one form of each key. Raises TypeError: see `one_form`."""
+    writer, reader = (
+        (serde_of(serde_type(given)) if has_plain_form(given) else None) or given
+        for given in (serializer, deserializer)
+    )
+    return one_form(writer, reader)
+
+
 def is_stateless(decode: Decode) -> bool:
     """Whether a result of `decode_with` is the SDK's own decoder, which keeps no state between records."""
-    return type(getattr(decode, "__self__", None)) in (Json, ModelUnion, Text)
+    return type(getattr(decode, "__self__", None)) in (Json, JsonUnion, Plain, Quoted, Text)
 
 
 def _function_of(given: object, name: str, what: str) -> Callable[[Any, SerdeContext], Any]:

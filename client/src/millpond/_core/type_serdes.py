@@ -7,22 +7,31 @@ that can be called with bytes, such as `bytearray` or a user's own, is left to `
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from enum import Enum
-from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
+from types import UnionType
+from typing import Annotated, Any, Final, Generic, Literal, Protocol, TypeVar, Union, get_origin, overload
 
-from millpond._core.models import is_model, takes_bytes
+from millpond._core.key_forms import Quoted, has_plain_form
+from millpond._core.models import TAG, is_model, json_names, takes_bytes, underlying_type, union_members
 from millpond._core.typed_json import Json, decode_strictly
+from millpond._core.unknown_fields import dropped_keys
 from millpond.wire.errors import InvalidRecord
 
-TAG: Final = "@type"
-"""The property that names the class of a union's value. No Python field has this name."""
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 _JSON_CLASSES: Final = (dict, list, tuple, set, frozenset, bool, int, float)
 _JSON_MODULES: Final = ("collections.abc", "datetime", "decimal", "uuid")
 """No class of these modules is built from a record's bytes."""
+
+
+class UnionOf(Protocol[T_co]):
+    """A union of classes, as type checkers see it."""
+
+    @property
+    def __args__(self) -> tuple[T_co, ...]: ...
 
 
 class Text:
@@ -42,19 +51,44 @@ class Text:
         return str(data, "utf-8")
 
 
-class ModelUnion:
-    """The Serde of a union of models. It adds TAG to their JSON, since events often have the same fields."""
+class JsonUnion(Generic[T]):
+    """A serializer and deserializer for a union of models. It writes each value's class name as `"@type"`.
 
-    def __init__(self, models: Sequence[Any]) -> None:
+    Wherever a serializer is expected, `Paid | Refunded` stands for `JsonUnion(Paid | Refunded)`.
+
+    Args:
+        union: A union of dataclasses, Pydantic models or msgspec structs with different names.
+        untagged: The class of records that have no `"@type"`, such as those that were written when the topic
+            had only one event type. Without it, such a record is valid only if its fields identify one class.
+
+    Raises:
+        TypeError: `union` is not a union of models, or `untagged` is not one of them.
+    """
+
+    @overload
+    def __init__(self, union: UnionOf[T], *, untagged: type | None = None) -> None: ...
+
+    @overload
+    def __init__(self: JsonUnion[Any], union: object, *, untagged: type | None = None) -> None: ...
+
+    def __init__(self, union: Any, *, untagged: type | None = None) -> None:
+        models = union_members(underlying_type(union))
+        if len(models) < 2 or not all(map(is_model, models)):
+            raise TypeError(f"JsonUnion takes a union of models, such as Paid | Refunded, not {union!r}")
         self._name = " | ".join(model.__name__ for model in models)
         self._by_name: dict[str, Json[Any]] = {model.__name__: Json(model) for model in models}
         if len(self._by_name) < len(models):
             raise TypeError(f"the classes of {self._name} need different names")
+        if untagged is not None and untagged not in models:
+            raise TypeError(f"untagged= must be one of {self._name}, not {untagged!r}")
+        self._untagged = None if untagged is None else self._by_name[untagged.__name__]
         self._heads = {get_origin(it) or it: f'{{"{TAG}":"{it.__name__}"'.encode() for it in models}
         """How the JSON of each class starts."""
         self._by_head = dict(zip(self._heads.values(), self._by_name.values(), strict=True))
+        self._keys = {key for kind in self._heads for key in json_names(kind) or ()}
+        """The JSON keys of all the classes."""
 
-    def encode(self, value: object, ctx: object = None, /) -> bytes:
+    def encode(self, value: T, ctx: object = None, /) -> bytes:
         """Return the JSON of a value, with the name of its class. Raises InvalidRecord."""
         head = self._heads.get(type(value))
         if head is None:
@@ -64,28 +98,39 @@ class ModelUnion:
             raise InvalidRecord(reason=f"{type(value).__name__} is in a union, so it must be a JSON object")
         return head + b"}" if data == b"{}" else head + b"," + data[1:]
 
-    def decode(self, data: bytes, _ctx: object = None, /) -> Any:
+    def decode(self, data: bytes, _ctx: object = None, /) -> T:
         """Return an instance of the class that the JSON names, or else that it fits. Raises ValueError."""
+        value: T
         head, comma, rest = data.partition(b",")
         if comma and head in self._by_head:
-            return self._by_head[head].decode(b"{" + rest)
+            value = self._by_head[head].decode(b"{" + rest)
+            return value
         fields = json.loads(data)
-        if not isinstance(fields, dict) or TAG not in fields:
-            return self._decode_untagged(data)
-        name = str(fields.pop(TAG))
-        if name not in self._by_name:
-            raise ValueError(f"expected {self._name}, not {name}")
-        return self._by_name[name].decode(json.dumps(fields).encode())
+        if isinstance(fields, dict) and TAG in fields:
+            name = str(fields.pop(TAG))
+            if name not in self._by_name:
+                raise ValueError(f"expected {self._name}, not {name}")
+            value = self._by_name[name].decode(json.dumps(fields).encode())
+        elif self._untagged is not None:
+            value = self._untagged.decode(data)
+        else:
+            value = self._decode_untagged(data, fields if isinstance(fields, dict) else ())
+        return value
 
-    def _decode_untagged(self, data: bytes) -> Any:
+    def _decode_untagged(self, data: bytes, keys: Collection[str]) -> Any:
         """Use the only class that fits; or among several, the only one that has all the value's fields."""
         fitting = {}
         reasons = []
         for name, converter in self._by_name.items():
             try:
-                fitting[name] = converter.decode(data)
+                value = converter.decode(data)
             except ValueError as error:
                 reasons.append(f"{name}: {error}")
+                continue
+            if dropped := sorted(self._keys.intersection(dropped_keys(value, keys))):
+                reasons.append(f"{name}: it has no field `{dropped[0]}`")
+            else:
+                fitting[name] = value
         if not fitting:
             raise ValueError("; ".join(reasons))
         if len(fitting) == 1:
@@ -95,41 +140,37 @@ class ModelUnion:
             with suppress(ValueError):
                 complete.append(decode_strictly(self._by_name[name], data))
         if len(complete) != 1:
-            raise ValueError(f"the value fits {' and '.join(fitting)}, and has no {TAG!r} to choose by")
+            raise ValueError(
+                f"the value fits {' and '.join(fitting)}, and has no {TAG!r} to choose by. To add an event "
+                f"type, first deploy readers with millpond.JsonUnion({self._name}, untagged=the original "
+                "class), and then producers with the union"
+            )
         return complete[0]
 
 
-def underlying_type(given: Any) -> Any:
+def serde_type(given: Any) -> Any:
     """Unwrap a NewType, a `type` alias and `| None`, since serializers never get None."""
-    if isinstance(given, NewType):
-        return underlying_type(given.__supertype__)
-    if type(given).__name__ == "TypeAliasType":  # Python 3.11 lacks the class
-        return underlying_type(given.__value__)
-    if get_origin(given) is Annotated:
+    kind = underlying_type(given)
+    if get_origin(kind) is Annotated:
         # JSON keeps the annotations, which may be constraints or a discriminator.
-        inner = underlying_type(given.__origin__)
-        return given if _is_json(inner) else inner
-    members = _union_members(given)
-    return underlying_type(members[0]) if len(members) == 1 else given
+        inner = serde_type(kind.__origin__)
+        return kind if _is_json(inner) else inner
+    return kind
 
 
-def serde_of(kind: Any) -> Text | ModelUnion | Json[Any] | None:
-    """Return the Serde for a result of `underlying_type`, or None if it is not a type that stands for one.
+def serde_of(kind: Any) -> Text | JsonUnion[Any] | Quoted | Json[Any] | None:
+    """Return the Serde for a result of `serde_type`, or None if it is not a type that stands for one.
 
     Raises TypeError if the type has no JSON form.
     """
     if kind is str:
         return Text()
-    members = _union_members(kind)
+    members = union_members(kind)
     if members and all(map(is_model, members)) and not all(map(_is_tagged_struct, members)):
-        return ModelUnion(members)
-    return Json(kind) if _is_json(kind) else None
-
-
-def _union_members(kind: Any) -> list[Any]:
-    if get_origin(kind) not in (Union, UnionType):
-        return []
-    return [member for member in get_args(kind) if member is not NoneType]
+        return JsonUnion(kind)
+    if not _is_json(kind):
+        return None
+    return Quoted(kind) if has_plain_form(kind) else Json(kind)
 
 
 def _is_tagged_struct(model: Any) -> bool:

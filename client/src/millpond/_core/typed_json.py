@@ -6,21 +6,43 @@ Each is imported when it is first needed.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
-from millpond._core.models import is_model as is_model
-from millpond._core.models import is_pydantic
+from millpond._core.model_unions import Rivals, belongs_to_rival, rivals_in
+from millpond._core.models import TAG, bare_type, is_model, is_pydantic, underlying_type, union_members
 from millpond._core.plain_values import PlainTests
-from millpond._core.round_trips import check_no_set, check_nothing_lost, check_same_classes, non_finite_floats
+from millpond._core.round_trips import (
+    changes,
+    check_no_set,
+    check_nothing_lost,
+    check_same_classes,
+    check_union_members,
+    non_finite_floats,
+)
+from millpond._core.serde_warnings import warn_once, was_warned
 from millpond._core.strings import is_string_like, plain_string
-from millpond._core.unknown_fields import unknown_field
+from millpond._core.unknown_fields import Matters, unknown_field, unless_accepted
 from millpond.wire.errors import InvalidRecord
 
+if TYPE_CHECKING:
+    from millpond._core.older_records import OlderRecords
+
 T = TypeVar("T")
+
+WITHOUT_WARNING: Final = object()
+"""The context for `Json.encode` in tasks, which restore a changed value or issue their own warning."""
+
+_QUOTED_TAG: Final = f'"{TAG}"'.encode()
+_UNKNOWN_FORM: Final = (
+    "a record of {name} does not show whether it was written before the class gained a field that needs "
+    "Pydantic, so its `bytes` were read as text. If older records store them as Base64, annotate them as "
+    "pydantic.Base64Bytes"
+)
 
 
 class Json(Generic[T]):
@@ -33,29 +55,36 @@ class Json(Generic[T]):
 
     Most annotations can be passed as a serializer without `Json`. Use it for strings in JSON's quotes, and
     for a class whose constructor takes only bytes, which would otherwise be called with the record's bytes.
-    Inside `Json`, a union of several models needs msgspec's tags, or a Pydantic model around it.
+    `Json` writes no `"@type"`: for a union of models, use `JsonUnion`.
+
+    Args:
+        annotation: The type of the values.
+        ignore_tags: Read every record as the annotated class, even if its `"@type"` names another class.
     """
 
     @overload
-    def __init__(self, annotation: type[T]) -> None: ...
+    def __init__(self, annotation: type[T], *, ignore_tags: bool = False) -> None: ...
 
     @overload
-    def __init__(self: Json[Any], annotation: object) -> None: ...
+    def __init__(self: Json[Any], annotation: object, *, ignore_tags: bool = False) -> None: ...
 
-    def __init__(self, annotation: Any) -> None:
-        import msgspec.inspect  # noqa: PLC0415 - most programs never need it
+    def __init__(self, annotation: Any, *, ignore_tags: bool = False) -> None:
+        import msgspec  # noqa: PLC0415 - most programs never need it
 
         self._annotation = annotation
+        self._ignores_tags = ignore_tags
         self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
         self._dump: Callable[[Any], bytes]
         self._load: Callable[[bytes], T]
+        """Decodes what `_dump` writes."""
+        self._read: Callable[[bytes], T]
+        """Decodes what anyone has written, without looking at a tag."""
         self._needs_pydantic = False
-        """Whether msgspec has refused the annotation."""
+        """Whether msgspec has rejected the annotation."""
         if not is_pydantic(annotation):
             try:
                 self._dump = msgspec.json.Encoder(enc_hook=_encode_nested).encode
-                self._load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
-                self._check_parts(msgspec.inspect.type_info(annotation), set())
+                self._read = self._load = _msgspec_loader(annotation)
             except (TypeError, NameError):
                 if not _is_known_to_pydantic(annotation):
                     raise
@@ -68,36 +97,46 @@ class Json(Generic[T]):
         # they can complete a model with forward references, though.
         is_complete = getattr(adapter, "pydantic_complete", False)
         self._load = (adapter.validator if is_complete else adapter).validate_json
+        is_simple = is_complete and not self._rivals and self._older is None
+        self._read = self._load if is_simple else self._read_either_form
 
-    def _check_parts(self, part: Any, seen: set[int]) -> None:
-        """Refuse a class without a JSON form now. msgspec would do so only at the first value."""
-        import msgspec.inspect  # noqa: PLC0415 - as above
+    @cached_property
+    def _rivals(self) -> Rivals:
+        """The unions in the annotation whose class Pydantic has to guess."""
+        if self._needs_pydantic:
+            return rivals_in(_new_adapter(self._annotation).core_schema)
+        return _rivals_of_model(self._annotation) if is_pydantic(self._annotation) else {}
 
-        if id(part) in seen:
-            return
-        seen.add(id(part))
-        if isinstance(part, msgspec.inspect.CustomType) and not _has_hook(part.cls):
-            raise TypeError(f"{self._name} cannot be JSON: {part.cls.__name__} has no JSON form")
-        if isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field):
-            for each in msgspec.structs.astuple(part):
-                for inner in each if isinstance(each, tuple) else (each,):
-                    self._check_parts(inner, seen)
+    @cached_property
+    def _older(self) -> OlderRecords | None:
+        """The reader for records from before a field that needs Pydantic was added, if there can be any."""
+        from millpond._core.older_records import OlderRecords  # noqa: PLC0415 - it imports msgspec
+
+        with suppress(TypeError, NameError):
+            return OlderRecords(self._annotation, _msgspec_loader) if self._needs_pydantic else None
+        return None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Json, (self._annotation,)
+        return partial(Json, ignore_tags=self._ignores_tags), (self._annotation,)
 
     def encode(self, value: T, ctx: object = None, /) -> bytes:
         """Return the JSON of a value. Raises InvalidRecord, which names the field, if it does not fit.
 
         It also refuses what a reader would not get back: NaN and infinity; and in a Pydantic model, a secret
         without a serializer, a field of a subclass, an ambiguous member of a union, or a one-way alias.
+        If a value would come back changed in another way, it issues a SerializationWarning once.
         """
         try:
             if self._is_plain(value):
                 return self._dump(value)
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
-        return self._round_trip(value, ctx)[0]
+        data, read, is_equal = self._round_trip(value, ctx)
+        subject = "change", self._name
+        is_checked = not (is_equal or ctx is WITHOUT_WARNING or was_warned(subject))
+        if is_checked and (change := next(changes(value, read, "$"), None)):
+            warn_once(subject, f"a value of {self._name} is not read as it was sent: {change}")
+        return data
 
     @cached_property
     def _is_plain(self) -> Callable[[Any], bool]:
@@ -118,11 +157,13 @@ class Json(Generic[T]):
                 check_nothing_lost(value, read, "$")
                 if self._needs_pydantic:
                     check_same_classes(value, read, "$")
+                if self._rivals:
+                    check_union_members(value, read, self._rivals, "$")
             if b"[" in data and getattr(ctx, "field", None) == "key":
                 check_no_set(value, "$")
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             reason = str(error)
-            if "input_value=None" in reason:  # Pydantic writes NaN and infinity as null
+            if "input_value=None" in reason or "got `null`" in reason:  # NaN and infinity are written as null
                 with suppress(RecursionError):
                     reason = next(non_finite_floats(value, "$"), reason)
             raise InvalidRecord(reason=f"the value does not fit {self._name}: {reason}") from None
@@ -130,18 +171,76 @@ class Json(Generic[T]):
 
     def decode(self, data: bytes, _ctx: object = None, /) -> T:
         """Return the value of some JSON. Raises ValueError, which names the field, if it does not fit."""
-        return self._load(data)
+        if type(data) is bytes and data.find(_QUOTED_TAG) < 0:
+            return self._read(data)
+        return self._decode_tagged(data)
 
-    def _check_all_read(self, data: bytes, value: T) -> None:
-        """Raise ValueError if `data` has a field that was dropped when it was decoded to `value`."""
+    def _decode_tagged(self, data: bytes) -> T:
+        from millpond._core.type_tags import check_tag, parse_tagged  # noqa: PLC0415 - it imports msgspec
+
+        tagged = parse_tagged(data) if self._models else None
+        if tagged is None:
+            return self._read(data)
+        if len(self._models) > 1 and not self._ignores_tags:
+            member = self._member(tagged.name)
+            if member is None:
+                raise ValueError(f"expected {self._name}, not {tagged.name}")
+            value: T = member.decode(tagged.without_tag())
+            return value
+        if not self._ignores_tags:
+            check_tag(self._models[0], tagged)
+        with suppress(ValueError):
+            return self._read(data)
+        return self._read(tagged.without_tag())  # the model may forbid unknown fields
+
+    @cached_property
+    def _models(self) -> list[Any]:
+        """The classes that a tag can name: the annotated model, or the members of a plain union of models."""
+        members = union_members(underlying_type(self._annotation)) or [bare_type(self._annotation)]
+        has_own_tags = len(members) > 1 and not self._needs_pydantic  # tagged msgspec structs
+        return members if all(map(_has_fields, members)) and not has_own_tags else []
+
+    def _member(self, name: str) -> Json[Any] | None:
+        """Return the converter of the union's member with this name."""
+        members = self._models if len(self._models) > 1 else ()
+        return next((_converter(each) for each in members if each.__name__ == name), None)
+
+    def _read_older(self, data: bytes) -> tuple[T | None, bool]:
+        """Return the value as msgspec would have written it, or None; and whether it certainly did."""
+        with suppress(TypeError, ValueError):
+            return (None, False) if self._older is None else self._older.decode(data)
+        return None, False
+
+    def _read_either_form(self, data: bytes) -> T:
+        """Decode a value of an annotation that Pydantic handles, although msgspec may have written it."""
+        older, is_certain = self._read_older(data)
+        if is_certain:
+            return cast("T", older)
+        try:
+            value = self._load(data)
+        except ValueError:
+            if older is None:
+                raise
+            return older
+        if self._rivals and (path := self._dropped_field(data, value, self._belongs_to_rival)):
+            raise ValueError(f"the only member of the union that fits has no such field - at `{path}`")
+        if older is not None and not _are_equal(older, value):
+            warn_once(("form", self._name), _UNKNOWN_FORM.format(name=self._name))
+        return value
+
+    def _belongs_to_rival(self, model: object, key: str) -> bool:
+        return belongs_to_rival(self._rivals, type(model), key)
+
+    def _dropped_field(self, data: bytes, value: T, matters: Matters) -> str | None:
+        """Return the path of a field of `data` that was dropped when it was decoded to `value`."""
         import msgspec  # noqa: PLC0415 - as above
 
         again = b"null"
         with suppress(TypeError, ValueError):  # a validator may make a value that cannot be written
             again = self._dump(value)
-        parse = msgspec.json.decode
-        if again != data and (path := unknown_field(parse(data), value, parse(again))):
-            raise ValueError(f"there is no such field - at `{path}`")
+        if again == data:
+            return None
+        return unknown_field(json.loads(data), value, msgspec.json.decode(again), matters)
 
     def schema(self) -> dict[str, Any]:
         """Return the JSON Schema of the values."""
@@ -168,9 +267,52 @@ class Json(Generic[T]):
 def decode_strictly(converter: Json[T], data: bytes) -> T:
     """As `converter.decode`, but also raise ValueError for a field that the annotation does not have."""
     value = converter.decode(data)
-    if data.startswith((b"{", b"[")):
-        converter._check_all_read(data, value)  # noqa: SLF001 - not for the users of the class
+    has_parts = data.startswith((b"{", b"["))
+    if has_parts and (path := converter._dropped_field(data, value, unless_accepted)):  # noqa: SLF001 - not for users
+        raise ValueError(f"there is no such field - at `{path}`")
     return value
+
+
+def schemas_of(converter: Json[Any]) -> list[dict[str, Any]]:
+    """Return a converter's JSON Schema. If a field has switched it to Pydantic, add a second one.
+
+    Pydantic's schema requires a UTC offset in times, so it is incompatible with the one that msgspec derived
+    before the field was added. The second schema has no such requirement.
+    """
+    schema = converter.schema()
+    if converter._older is None:  # noqa: SLF001 - not for users
+        return [schema]
+    times = {("format", "date-time"), ("format", "time")}
+    relaxed = json.loads(
+        json.dumps(schema),
+        object_pairs_hook=lambda pairs: {k: v for k, v in pairs if not (type(v) is str and (k, v) in times)},
+    )
+    return [schema] if relaxed == schema else [schema, relaxed]
+
+
+def _msgspec_loader(annotation: Any) -> Callable[[bytes], Any]:
+    """Return msgspec's decoder. Raises TypeError now where msgspec would do so only at the first value."""
+    import msgspec.inspect  # noqa: PLC0415 - as above
+
+    load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
+    seen: set[int] = set()
+    root = msgspec.inspect.type_info(annotation)  # keeps its parts alive, so that their ids are unique
+    to_visit: list[object] = [root]
+    while to_visit:
+        part = to_visit.pop()
+        if isinstance(part, msgspec.inspect.CustomType) and not _has_hook(part.cls):
+            name = annotation.__name__ if isinstance(annotation, type) else annotation
+            raise TypeError(f"{name} cannot be JSON: {part.cls.__name__} has no JSON form")
+        if isinstance(part, tuple):
+            to_visit += part
+        elif isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field) and id(part) not in seen:
+            seen.add(id(part))
+            to_visit += msgspec.structs.astuple(part)
+    return load
+
+
+def _has_fields(kind: object) -> bool:
+    return is_model(kind) and not getattr(kind, "__pydantic_root_model__", False)
 
 
 def _has_hook(kind: object) -> bool:
@@ -192,6 +334,12 @@ def _new_adapter(annotation: Any) -> Any:
 
 
 _adapter: Final = lru_cache(maxsize=1024)(_new_adapter)
+_converter: Final[Callable[[Any], Json[Any]]] = lru_cache(maxsize=1024)(Json)
+
+
+@lru_cache(maxsize=1024)
+def _rivals_of_model(model: type) -> Rivals:
+    return rivals_in(_adapter(model).core_schema)
 
 
 def _new_plain_test(annotation: Any, *, needs_pydantic: bool) -> Callable[[Any], bool]:
@@ -233,7 +381,10 @@ def _encode_nested(value: object) -> object:
         return plain_string(value)
     if not is_pydantic(kind):
         raise TypeError(f"{kind.__name__} has no JSON form")
-    return msgspec.Raw(_dump_pydantic(kind, _adapter(kind), value))
+    data = _dump_pydantic(kind, _adapter(kind), value)
+    if rivals := _rivals_of_model(kind):
+        check_union_members(value, _adapter(kind).validate_json(data), rivals, kind.__name__)
+    return msgspec.Raw(data)
 
 
 def _decode_nested(kind: type, parsed: object) -> object:
@@ -243,4 +394,4 @@ def _decode_nested(kind: type, parsed: object) -> object:
         return from_plain(kind, parsed)
     # The value is encoded again, because a strict model accepts a text for a time only from JSON, and not
     # from parsed values.
-    return parsed if kind is object else _adapter(kind).validate_json(msgspec.json.encode(parsed))
+    return parsed if kind is object else _converter(kind)._read(msgspec.json.encode(parsed))  # noqa: SLF001 - of this module

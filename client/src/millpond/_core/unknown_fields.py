@@ -7,14 +7,17 @@ if the value's class declares it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import zip_longest
 from typing import Any
 
 from millpond._core.models import json_names, pydantic_config
 
+Matters = Callable[[Any, str], bool]
+"""Takes a decoded model and a key that it dropped, and returns whether to report that key."""
 
-def unknown_field(sent: Any, value: Any, again: Any, path: str = "$") -> str | None:
+
+def unknown_field(sent: Any, value: Any, again: Any, matters: Matters, path: str = "$") -> str | None:
     """Return the path of a dropped field, or None.
 
     `value` was decoded from `sent`, and `again` was encoded from `value`. `sent` and `again` are parsed JSON.
@@ -24,13 +27,13 @@ def unknown_field(sent: Any, value: Any, again: Any, path: str = "$") -> str | N
     while getattr(value, "__pydantic_root_model__", False):
         value = value.root
     if isinstance(sent, dict):
-        return _in_object(sent, value, again, path)
+        return _in_object(sent, value, again, matters, path)
     if isinstance(sent, list):
-        return _in_array(sent, value, again if isinstance(again, list) else [], path)
+        return _in_array(sent, value, again if isinstance(again, list) else [], matters, path)
     return None
 
 
-def _in_object(sent: dict[str, Any], value: Any, again: Any, path: str) -> str | None:
+def _in_object(sent: dict[str, Any], value: Any, again: Any, matters: Matters, path: str) -> str | None:
     if isinstance(value, Mapping) and len(value) == len(sent) and value.keys() != sent.keys():
         if isinstance(again, dict) and again.keys() == sent.keys():
             value = dict(zip(again, value.values(), strict=True))
@@ -44,17 +47,17 @@ def _in_object(sent: dict[str, Any], value: Any, again: Any, path: str) -> str |
     again = again if isinstance(again, dict) else {}
     for name, part in sent.items():
         if name in parts or name in again:
-            if found := unknown_field(part, parts.get(name), again.get(name), f"{path}.{name}"):
+            if found := unknown_field(part, parts.get(name), again.get(name), matters, f"{path}.{name}"):
                 return found
-        elif not _opts_out(value):
+        elif matters(value, name):
             return f"{path}.{name}"
     return None
 
 
-def _in_array(sent: list[Any], value: Any, again: list[Any], path: str) -> str | None:
+def _in_array(sent: list[Any], value: Any, again: list[Any], matters: Matters, path: str) -> str | None:
     if hasattr(value, "__struct_fields__"):  # with `array_like`
         items = list((_fields_of(value) or {}).values())
-        if len(sent) > len(items) and not _opts_out(value):
+        if len(sent) > len(items) and matters(value, ""):
             return f"{path}[{len(items)}]"
         pairs = list(zip_longest(items, again))
         is_in_order = True
@@ -64,7 +67,7 @@ def _in_array(sent: list[Any], value: Any, again: list[Any], path: str) -> str |
     for index, item in enumerate(sent):
         found = None
         for part, written in pairs[index : index + 1] if is_in_order else pairs:
-            if not (found := unknown_field(item, part, written, f"{path}[{index}]")):
+            if not (found := unknown_field(item, part, written, matters, f"{path}[{index}]")):
                 break
         if found:
             return found
@@ -77,9 +80,17 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
     return None if names is None else {key: getattr(value, name, None) for key, name in names.items()}
 
 
-def _opts_out(value: Any) -> bool:
-    """Whether a model says that it accepts unknown fields. Pydantic's default to ignore them does not count:
-    its configuration has `extra` only if the program has set it.
+def dropped_keys(value: Any, keys: Collection[str]) -> set[str]:
+    """Return those keys of a JSON object that the model which was decoded from it has not kept."""
+    if getattr(value, "__pydantic_root_model__", False):
+        return set()
+    return set(keys).difference(json_names(type(value)) or keys, getattr(value, "model_extra", None) or ())
+
+
+def unless_accepted(value: Any, _key: str) -> bool:
+    """Report a key unless the model says that it accepts unknown fields.
+
+    Pydantic's default to ignore them does not count: `extra` is configured only if the program set it.
     """
     extra = pydantic_config(type(value)).get("extra")
-    return extra in ("ignore", "allow") or getattr(value, "__unknown_fields__", None) == "ignore"
+    return extra not in ("ignore", "allow") and getattr(value, "__unknown_fields__", None) != "ignore"

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from millpond._core.models import is_model
-from millpond._core.typed_json import Json
+from millpond._core.typed_json import Json, schemas_of
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
-from millpond.wire.errors import Outcome, SchemaProtected, UnknownSchema
+from millpond.wire.errors import IncompatibleSchema, Outcome, SchemaProtected, UnknownSchema
 from millpond.wire.schemas import Kind
 
 
@@ -98,13 +99,12 @@ class SchemaAdmin:
         """
         request = {
             "subject": subject,
-            "schema": _schema_request_fields(schema),
             "normalize": normalize,
             "id": id or 0,
             "version": version or 0,
             "lenient": is_model(schema),
         }
-        return _to_schema_version(await self._ask_registry("Register", request, timeout))
+        return _to_schema_version(await self._ask_about(schema, "Register", request, timeout))
 
     async def find_schema(
         self,
@@ -118,11 +118,10 @@ class SchemaAdmin:
         """Return the version of a subject that has this schema. Raises UnknownSchema."""
         request = {
             "subject": subject,
-            "schema": _schema_request_fields(schema),
             "normalize": normalize,
             "deleted": deleted,
         }
-        return _to_schema_version(await self._ask_registry("Find", request, timeout))
+        return _to_schema_version(await self._ask_about(schema, "Find", request, timeout))
 
     async def check_schema(
         self,
@@ -139,12 +138,11 @@ class SchemaAdmin:
         """
         request = {
             "subject": subject,
-            "schema": _schema_request_fields(schema),
             "version": version,
             "normalize": normalize,
             "lenient": is_model(schema),
         }
-        return tuple((await self._ask_registry("Check", request, timeout)).reasons)
+        return tuple((await self._ask_about(schema, "Check", request, timeout)).reasons)
 
     async def get_schema(
         self, subject: str, version: int = 0, *, deleted: bool = False, timeout: Duration | None = None
@@ -232,17 +230,27 @@ class SchemaAdmin:
         request = {"subject": subject or "", "compatibility": compatibility, "mode": mode, "force": force}
         return _to_schema_settings(await self._ask_registry("ChangeSettings", request, timeout))
 
+    async def _ask_about(
+        self, schema: Any, method: str, request: dict[str, Any], timeout: Duration | None
+    ) -> Any:
+        """Send a request about a schema. If a model has two, the second is tried when the first fails."""
+        *first, last = schemas_of(Json(schema)) if is_model(schema) else [schema]
+        for each in first:
+            with suppress(IncompatibleSchema, UnknownSchema):
+                response = await self._ask_registry(method, request | _schema_field(each), timeout)
+                if not getattr(response, "reasons", None):
+                    return response
+        return await self._ask_registry(method, request | _schema_field(last), timeout)
+
     async def _ask_registry(self, method: str, request: dict[str, Any], timeout: Duration | None) -> Any:
         return await ask(self._connection, method, request, self._connection.deadline(timeout))
 
 
-def _schema_request_fields(schema: Schema | str | Mapping[str, Any] | type) -> dict[str, Any]:
-    if is_model(schema):
-        schema = Json(schema).schema()
+def _schema_field(schema: Schema | str | Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(schema, Schema):
         schema = Schema(text=schema if isinstance(schema, str) else json.dumps(schema))
     references = [asdict(reference) for reference in schema.references]
-    return {"kind": schema.kind, "text": schema.text, "references": references}
+    return {"schema": {"kind": schema.kind, "text": schema.text, "references": references}}
 
 
 def _to_schema(message: Any) -> Schema:

@@ -29,7 +29,7 @@ from millpond._core.queue_messages import (
     checked_wait,
 )
 from millpond._core.schedule_times import when_of
-from millpond._core.serdes import Deserializer, Key, Serializer, Value
+from millpond._core.serdes import Deserializer, Key, Serializer, Value, table_key_deserializer
 from millpond._runner.polling import check_on_bad_record
 from millpond.embedded._consumer import Consumer
 from millpond.embedded._places import TOPIC
@@ -306,7 +306,7 @@ class Queue:
             self._store.take_in_spooled,
             self.produce,
             on_change,
-            reading=Reading.of(key_deserializer, value_deserializer),
+            reading=Reading.of(table_key_deserializer(key_serializer, key_deserializer), value_deserializer),
             key_serializer=key_serializer,
             value_serializer=value_serializer,
         )

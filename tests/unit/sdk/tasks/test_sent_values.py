@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
+from millpond.errors import InvalidArguments
 from millpond.tasks import App, JobFailed, TaskWarning, current
 from millpond.tasks._steps.changes import PARTS_MAX, Snapshot
 
@@ -356,3 +357,59 @@ def test_a_model_that_asks_for_the_values_of_enums_gets_no_warning(app):
         return box.size
 
     assert pack.enqueue(Box()).result() == "small"
+
+
+@dataclass
+class Approved:
+    by: str
+
+
+@dataclass
+class Rejected:
+    by: str
+
+
+class Decision(pydantic.BaseModel):
+    verdict: Approved | Rejected
+
+
+def test_a_signal_and_a_message_keep_their_class_in_a_union(app):
+    seen = []
+
+    @app.task
+    def body():
+        job = current()
+        seen[:] = [
+            job.wait("verdict", Approved | Rejected),
+            job.receive_message("second", Approved | Rejected, channel="post"),
+        ]
+
+    job = body.enqueue()
+    job.signal("verdict", Rejected("Ann"))
+    job.send_message("post", Rejected("Ann"))
+    job.result()
+    assert seen == [Rejected("Ann")] * 2
+
+
+def test_an_argument_or_step_result_whose_union_would_lose_its_class_is_rejected(app):
+    decision = Decision(verdict=Rejected("Ann"))
+
+    @app.task
+    def body(_: Decision | None = None) -> str:
+        return repr(current().step("decide", lambda: decision).verdict)
+
+    with pytest.raises(InvalidArguments):
+        body.enqueue(decision)
+    with pytest.raises(JobFailed):
+        body.enqueue().result()
+
+
+def test_a_wait_is_told_that_it_reads_a_signal_as_another_class(app):
+    @app.task
+    def body() -> str:
+        return current().wait("verdict", Approved).by
+
+    job = body.enqueue()
+    job.signal("verdict", Rejected("Ann"))
+    with pytest.warns(TaskWarning, match="Rejected.*Approved"):
+        job.result()

@@ -16,6 +16,7 @@ import jsonschema_rs
 from millpond.wire.errors import InvalidSchema
 from millpond.wire.json_schema import PATTERNS, Documents, reason_of, registry, validator, with_drafts
 from millpond.wire.schemas import BASE_URI
+from millpond_broker.schemas.checker.json_structure import Structure
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, parse_json
 from millpond_broker.schemas.checker.values import Checker
@@ -97,7 +98,7 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
             given[1].checks_formats or (is_stricter and not given[1].has_formats),
         ),
     )
-    if _covers(new, old, sides):
+    if _covers(new, old, sides) or _covers_in_parts(new, theirs.root, sides):
         return []
     comparisons_left = [COMPARISONS_MAX]
     found = []
@@ -111,13 +112,18 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
 def closed(schema: ResolvedSchema) -> ResolvedSchema:
     """Return the schema with undeclared properties forbidden in its models, unless they allow them.
 
-    A model is a titled object at the root or in `$defs`, as Pydantic and msgspec generate it.
+    A model is a titled object at the root, in `$defs` or in a field, as Pydantic and msgspec generate it.
     """
     root = parse_json(schema.text)
     if not isinstance(root, dict) or not isinstance(definitions := root.get("$defs", {}), dict):
         return schema
-    for part in (root, *definitions.values()):
-        if isinstance(part, dict) and part.keys() >= {"title", "properties"} and COMPOSING.isdisjoint(part):
+    parts = [root, *definitions.values()]
+    while parts:
+        if not isinstance(part := parts.pop(), dict):
+            continue
+        parts += [*part.get("properties", {}).values(), part.get("items"), part.get("additionalProperties")]
+        parts += part.get("anyOf", ()) if "properties" not in part else ()
+        if part.keys() >= {"title", "properties"} and COMPOSING.isdisjoint(part):
             part.setdefault("additionalProperties", False)
     return schema._replace(text=json.dumps(root))
 
@@ -166,6 +172,18 @@ def _covers(new: Any, old: Any, sides: tuple[_Side, _Side]) -> bool:
         return bool(reader.covers(writer) is jsonschema_rs.canonical.Containment.YES)
     except (ValueError, jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError):
         return False
+
+
+def _covers_in_parts(new: Any, old: Any, sides: tuple[_Side, _Side]) -> bool:
+    """As `_covers`, for documents whose references are all to their own `$defs`."""
+
+    def covers_leaf(ours: Any, theirs: Any) -> bool:
+        is_same = ours == theirs and sides[0] == sides[1] and "$ref" not in json.dumps(ours)
+        return is_same or _covers(_with_definitions(ours, new), _with_definitions(theirs, old), sides)
+
+    text = json.dumps([new, old])
+    is_local = all(side.registry is None for side in sides) and not re.search(r'"(\$id|\$ref": "#)"', text)
+    return is_local and new["$schema"] == old["$schema"] and Structure(new, old, covers_leaf).covers(new, old)
 
 
 def _inline_references(value: Any, used: Any) -> Any:

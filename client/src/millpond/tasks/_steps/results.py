@@ -23,7 +23,7 @@ from millpond.tasks._steps.children import Children, FindTask, failure_of, has_f
 from millpond.tasks._steps.errors import doubt_about_class, revived, stored_error
 from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
-from millpond.tasks._values.annotations import converter_of
+from millpond.tasks._values.annotations import converter_of, converter_of_member
 from millpond.tasks._values.classes import ClassMissing
 from millpond.tasks._values.restoring import received_value, restored_value
 from millpond.tasks._values.shape import decode_shape
@@ -111,7 +111,8 @@ def checked_message(received: Entry, kind: Any) -> Entry:
         return received
     try:
         if received.state == "done":
-            converter.decode(bytes(received.value))
+            shape = decode_shape(received.shape)
+            converter_of_member(converter, shape.type if shape else "").decode(bytes(received.value))
     except Exception as error:  # the validators of the program's models may raise anything
         reason = f"the message on the channel {received.channel!r} is not of the type for {received.name!r}"
         return replace(received, error=stored_error(InvalidMessage(f"{reason}: {error}")))
@@ -135,8 +136,9 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
         sent = entry
 
     def received() -> Any:
-        read = converter.decode(bytes(sent.value))
-        return received_value(read, decode_shape(sent.shape), converter, partial(_tell, call, entry.kind))
+        shape = decode_shape(sent.shape)
+        read = converter_of_member(converter, shape.type if shape else "").decode(bytes(sent.value))
+        return received_value(read, shape, converter, partial(_tell, call, entry.kind))
 
     return _decoded(call, received)
 

@@ -83,6 +83,17 @@ def needs_pydantic(converter: Json[Any]) -> bool:
     return converter._needs_pydantic  # noqa: SLF001 - not for users
 
 
+def older_value(converter: Json[Any], data: bytes) -> Any:
+    """Return a value that was stored before its class gained a field that needs Pydantic, or else None."""
+    value, is_certain = converter._read_older(data)  # noqa: SLF001 - not for users
+    return value if is_certain else None
+
+
+def converter_of_member(converter: Json[Any], class_name: str) -> Json[Any]:
+    """Narrow a union of models to the member with the name that a shape gives, if it has one."""
+    return converter._member(class_name.rpartition(":")[2].rpartition(".")[2]) or converter  # noqa: SLF001 - not for users
+
+
 @lru_cache(maxsize=1000)
 def has_part(converter: Json[Any], kinds: tuple[type, ...]) -> bool:
     """Whether an annotation has a part of one of these kinds of `msgspec.inspect`."""

@@ -21,6 +21,7 @@ from msgspec import Raw, Struct, json
 from millpond._core.arrays import is_numpy, to_plain
 from millpond._core.models import is_model, is_pydantic
 from millpond._core.strings import is_string_like, plain_string
+from millpond._core.typed_json import WITHOUT_WARNING
 from millpond.tasks._values.annotations import converter_of
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)
@@ -113,7 +114,7 @@ def _encode_other(value: object) -> object:
     if is_string_like(value):
         return plain_string(value)
     if is_pydantic(type(value)):
-        return Raw(converter_of(type(value)).encode(value))
+        return Raw(converter_of(type(value)).encode(value, WITHOUT_WARNING))
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 

@@ -10,8 +10,9 @@ from zoneinfo import ZoneInfo
 from msgspec import Raw, json
 
 from millpond._core.arrays import is_numpy, with_layout
+from millpond._core.models import is_model
 from millpond._core.typed_json import Json
-from millpond.tasks._values.annotations import OPEN, converter_of, has_part, needs_pydantic
+from millpond.tasks._values.annotations import OPEN, converter_of, has_part, needs_pydantic, older_value
 from millpond.tasks._values.classes import (
     BY_NAME,
     FROM_PLAIN,
@@ -33,9 +34,13 @@ def restored_value(
     """Return what `stored_value` has stored. Raises ClassMissing, and whatever its validators raise."""
     ignores_annotation = shape is not None and shape.ignores_annotation
     is_by_pydantic = shape is not None and shape.is_by_pydantic
-    if converter is not None and needs_pydantic(converter) and not is_by_pydantic:
-        ignores_annotation = True
-    read = json.decode(value) if converter is None or ignores_annotation else converter.decode(bytes(value))
+    if converter is None or ignores_annotation:
+        read = json.decode(value)
+    elif needs_pydantic(converter) and not is_by_pydantic:
+        older = None if shape is not None and shape.type else older_value(converter, bytes(value))
+        read = json.decode(value) if older is None else older
+    else:
+        read = converter.decode(bytes(value))
     return read if shape is None else Reader(tell, keeps_types=True).restored(read, shape)
 
 
@@ -53,11 +58,15 @@ def converted(read: Any, kind: Any) -> Any:
     return converter_of(kind).decode(encode_any(read))
 
 
-def _is_read_as_base(read: object, shape: Shape) -> bool:
-    """Whether a value was read as a base of the class that its shape names."""
+def _is_read_as_other_class(read: object, shape: Shape) -> bool:
+    """Whether a value was read as a base of the class that its shape names, or as a model of another name."""
+    if ":" not in shape.type:
+        return False
     with suppress(ClassMissing):
-        return ":" in shape.type and type(read) in class_named(shape.type).__mro__[1:]
-    return False
+        if type(read) in class_named(shape.type).__mro__[1:]:
+            return True
+    name = shape.type.rpartition(":")[2].rpartition(".")[2]
+    return is_model(type(read)) and all(kind.__name__ != name for kind in type(read).__mro__)
 
 
 def arrives_as(name: str, read: object) -> str:
@@ -91,7 +100,7 @@ class Reader:
             self._note(shape.differs, path)
         if not self._keeps_types:
             is_plain = shape.type not in ("", "tuple") and type(read) in PLAIN
-            is_lost = self._is_open if is_plain else _is_read_as_base(read, shape)
+            is_lost = self._is_open if is_plain else _is_read_as_other_class(read, shape)
             if is_lost:
                 self._note(arrives_as(shape.type.rpartition(":")[2], read), path)
             if is_plain:

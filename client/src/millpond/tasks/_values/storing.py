@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from millpond._core.arrays import is_numpy, layout_of, to_plain, with_layout
 from millpond._core.strings import is_string_like
-from millpond._core.typed_json import Json
+from millpond._core.typed_json import WITHOUT_WARNING, Json
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond.tasks._values.annotations import (
@@ -62,7 +62,7 @@ def stored_value(
     """
     if converter is not None and needs_pydantic(converter):
         try:
-            return stored_value(value)  # this form is one that earlier releases read too
+            return _stored_without_annotation(value)  # this form is one that earlier releases read too
         except Unstorable:
             return _stored_by_pydantic(value, converter)
     if converter is not None:
@@ -72,10 +72,14 @@ def stored_value(
             encoded = encode(comparison.shape_of(value, read))
             if len(data) + len(encoded) <= bytes_max:
                 return StoredValue(Raw(data), Raw(encoded))
+        return _stored_without_annotation(value)
     plain, shape = copy_of(value)
-    if converter is not None:
-        shape = replace(shape or Shape(), ignores_annotation=True)
     return StoredValue(plain, Raw(encode(shape)))
+
+
+def _stored_without_annotation(value: object) -> StoredValue:
+    plain, shape = copy_of(value)
+    return StoredValue(plain, Raw(encode(replace(shape or Shape(), ignores_annotation=True))))
 
 
 def _stored_by_pydantic(value: object, converter: Json[Any]) -> StoredValue:
@@ -122,7 +126,7 @@ def sent_to_job(value: object, bytes_max: int = VALUE_BYTES_MAX) -> tuple[bytes,
     """Return the JSON and the shape of a signal or a message. Only its reader knows the annotation, and so
     whether a part is lost. Raises InvalidRecord and TypeError.
     """
-    data = converter_for(value).encode(value)
+    data = converter_for(value).encode(value, WITHOUT_WARNING)
     return data, shape_beside(data, _shape_of_sent(value, json.decode(data), is_open=True), bytes_max)
 
 

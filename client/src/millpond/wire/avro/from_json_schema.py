@@ -17,17 +17,32 @@ _PRIMITIVES: Final = {
     "string": "string",
 }
 _OF_VALUES: Final = {type(None): "null", bool: "boolean", int: "long", float: "double", str: "string"}
+_EMPTY: Final[Mapping[str, Any]] = {
+    "null": None,
+    "boolean": False,
+    "long": 0,
+    "double": 0.0,
+    "string": "",
+    "array": [],
+    "map": {},
+}
 
 
-def avro_schema_of(document: Mapping[str, Any]) -> Any:
-    """Return the Avro schema. Raises TypeError, which names the field, for a type that Avro lacks."""
-    return _Translation(document.get("$defs", {})).type_of(document, "the value")
+def avro_schema_of(document: Mapping[str, Any], *, fills_defaults: bool = True) -> Any:
+    """Return the Avro schema. Raises TypeError, which names the field, for a type that Avro lacks.
+
+    JSON Schema has no default for a field with a `default_factory`. With `fills_defaults`, such a field gets
+    the empty value of its type, because Avro allows a new field only if it has a default.
+    """
+    return _Translation(document.get("$defs", {}), fills_defaults).type_of(document, "the value")
 
 
 class _Translation:
     """Remembers the records that are defined, since Avro defines each once and then refers to its name."""
 
-    def __init__(self, definitions: Mapping[str, Any]) -> None:
+    def __init__(self, definitions: Mapping[str, Any], fills_defaults: bool) -> None:
+        self._fills_defaults = fills_defaults
+        self._empty_records: dict[str, Any] = {}
         self._definitions = definitions
         self._records: dict[str, Any] = {}
 
@@ -59,7 +74,18 @@ class _Translation:
             return name
         self._records[name] = schema["properties"]
         fields = [self._field(name, *each) for each in schema["properties"].items()]
+        empty = {field["name"]: field.get("default", self._empty(field["type"])) for field in fields}
+        self._empty_records[name] = empty
+        for field in fields:
+            if self._fills_defaults and field["name"] not in schema.get("required", ()):
+                field["default"] = empty[field["name"]]
         return {"type": "record", "name": name, "fields": fields}
+
+    def _empty(self, kind: Any) -> Any:
+        """Return the empty value of a type, or of a union's first branch."""
+        while not isinstance(kind, str):
+            kind = kind[0] if isinstance(kind, list) else kind.get("name", kind["type"])
+        return _EMPTY.get(kind, self._empty_records.get(kind))
 
     def _field(self, record: str, name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
         kind = self.type_of(schema, f"{record}.{name}")

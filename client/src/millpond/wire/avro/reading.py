@@ -41,12 +41,20 @@ _Read = Callable[[_Cursor], Any]
 class Reader:
     """Decodes values that were written with the type `writer` into the shape of the type `reader`.
 
-    With `names_branches`, a record or map in a union of several becomes {"its name": value}.
+    With `names_branches`, a record or map in a union of several becomes {"its name": value}. With
+    `omits_defaults`, a field that the writer lacks is left out, so that a model can apply its own default.
     """
 
     def __init__(
-        self, writer: Type, reader: Type, converter: Converter, *, names_branches: bool = False
+        self,
+        writer: Type,
+        reader: Type,
+        converter: Converter,
+        *,
+        names_branches: bool = False,
+        omits_defaults: bool = False,
     ) -> None:
+        self._omits_defaults = omits_defaults
         self._names_branches = names_branches
         self._converter = converter
         self._compiled: dict[tuple[Type, Type], _Read] = {}
@@ -106,7 +114,11 @@ class Reader:
                 if name in matching
                 else (None, self._compile(each.type, each.type))
                 for name, each in writer.fields.items()
-            ] + [(each.name, self._default(each)) for each in unmatched_fields(reader, matching)]
+            ] + [
+                (each.name, self._default(each))
+                for each in unmatched_fields(reader, matching)
+                if not self._omits_defaults or each.default is NO_DEFAULT
+            ]
 
         parts = len(writer.fields)
 

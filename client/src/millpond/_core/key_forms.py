@@ -1,0 +1,120 @@
+"""The two forms of a key whose JSON is a string, such as a UUID: quoted, and plain."""
+
+from __future__ import annotations
+
+import json
+from enum import Enum
+from typing import Any, Final, Generic, Literal, TypeVar, get_origin
+
+from millpond._core.models import bare_type
+from millpond._core.serde_warnings import warn_once
+from millpond._core.typed_json import Json
+
+T = TypeVar("T")
+
+_MODULES: Final = ("datetime", "decimal", "uuid")
+
+
+class Plain(Generic[T]):
+    """A serializer and deserializer that stores a UUID, enum, date, time or Decimal without JSON's quotes.
+
+    `key_serializer=Plain(UUID)` writes the same bytes as `str(id)`, so it selects the same partition. An enum
+    is stored as its value, and a date or time in ISO 8601.
+
+    Consumers and workers read keys with or without quotes. A table reads only the form that it writes.
+
+    Args:
+        annotation: The class of the values, or a `Literal`.
+
+    Raises:
+        TypeError: The annotation is of another kind.
+    """
+
+    def __init__(self, annotation: type[T]) -> None:
+        if not has_plain_form(annotation):
+            raise TypeError(f"Plain takes a UUID, enum, date, time or Decimal class, not {annotation!r}")
+        self._json = Json(annotation)
+
+    def encode(self, value: T, ctx: object = None, /) -> bytes:
+        """Return the text of a value as UTF-8. Raises InvalidRecord."""
+        data = self._json.encode(value, ctx)
+        text: str | None = json.loads(data) if data.startswith(b'"') else None
+        return data if text is None else text.encode()
+
+    def decode(self, data: bytes, _ctx: object = None, /) -> T:
+        """Return the value of some text, which may be in JSON's quotes. Raises ValueError."""
+        try:
+            return self._json.decode(json.dumps(str(data, "utf-8")).encode())
+        except ValueError as error:
+            try:
+                return self._json.decode(data)
+            except ValueError:
+                raise error from None
+
+
+class Quoted:
+    """The Serde of a bare type that has both forms. It writes JSON, and also reads plain keys."""
+
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
+        self._json: Json[Any] = Json(annotation)
+        self._plain: Plain[Any] = Plain(annotation)
+
+    def encode(self, value: object, ctx: object = None, /) -> bytes:
+        """Return the JSON of a value. Raises InvalidRecord."""
+        data = self._json.encode(value, ctx)
+        if data.startswith(b'"') and getattr(ctx, "field", None) == "key":
+            name = getattr(self._annotation, "__name__", self._annotation)
+            warn_once(
+                ("quotes", name),
+                f"{name} keys are written in JSON's quotes, so they go to other partitions than the same "
+                f"keys sent as strings. Pass key_serializer=millpond.Plain({name}) to omit the quotes, or "
+                f"millpond.Json({name}) to keep them without this warning. Switching to Plain moves keys to "
+                "other partitions, and a table no longer finds its existing keys",
+            )
+        return data
+
+    def decode(self, data: bytes, ctx: object = None, /) -> Any:
+        """Return the value of some JSON, or of a plain key. Raises ValueError."""
+        try:
+            return self._json.decode(data)
+        except ValueError:
+            if getattr(ctx, "field", None) != "key" or data.startswith(b'"'):
+                raise
+        return self._plain.decode(data)
+
+
+class _OnlyPlain:
+    """Deserializes only the exact bytes that a `Plain` writes."""
+
+    def __init__(self, plain: Plain[Any]) -> None:
+        self._plain = plain
+
+    def decode(self, data: bytes, _ctx: object = None, /) -> Any:
+        key = self._plain.decode(data)
+        if (written := self._plain.encode(key)) != data:
+            raise ValueError(f"this table stores the key {data!r} as {written!r}")
+        return key
+
+
+def has_plain_form(annotation: Any) -> bool:
+    """Whether this is a scalar type whose JSON may be a string."""
+    kind = bare_type(annotation)
+    if not isinstance(kind, type):
+        return get_origin(kind) is Literal
+    return issubclass(kind, Enum) or kind.__module__ in _MODULES
+
+
+def one_form(serializer: object, deserializer: object) -> Any:
+    """Return a table's key deserializer, given the Serdes that its two arguments stand for.
+
+    Compaction compares bytes, so a tombstone in one form does not remove a record in the other. A table that
+    read both forms would show deleted keys again. Raises TypeError if the two arguments disagree.
+    """
+    serdes = (Plain, Quoted, Json)
+    are_known = isinstance(serializer, serdes) and isinstance(deserializer, serdes)
+    if are_known and isinstance(serializer, Plain) != isinstance(deserializer, Plain):
+        raise TypeError("pass millpond.Plain as both key_serializer and key_deserializer, or as neither")
+    if isinstance(deserializer, Quoted):
+        return deserializer._json  # noqa: SLF001 - of this module
+    return _OnlyPlain(deserializer) if isinstance(deserializer, Plain) else deserializer
