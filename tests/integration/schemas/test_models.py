@@ -297,7 +297,7 @@ async def test_a_table_leaves_out_keys_of_the_other_form(client, name, tmp_path)
         await producer.send_many(name, [b"a", b"b"], keys=keys)
     with embedded.open(tmp_path / "queue", config={"cleanup_policy": "compact"}) as queue:
         for key in keys:
-            queue.produce(b"a", key=key)
+            queue.produce(key, b"a")
         for options, expected in forms:
             async with client.table(name, **options) as table:
                 assert list(table) == expected
