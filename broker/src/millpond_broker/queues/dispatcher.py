@@ -569,7 +569,7 @@ class Dispatcher:
                     keeps_keys = True
                     helpers.append(tasks.create_task(self._keep_keys(table), name="keys"))
                 table.advance(bounds.log_start, bounds.high_watermark)
-                table.changes.pending.expired += self.counters.expired_to_store
+                table.changes.add_expired(self.counters.expired_to_store)
                 self.counters.expired_to_store = 0
                 self._tick(table, now)
                 table.plan_holders(may_store=self._level() >= HOLDERS_LEVEL)

@@ -235,6 +235,10 @@ class PendingChanges:
             self.cancelled.add(offset, offset + 1)
             self.replace_redelivery(offset, entry._replace(is_cancelled=True))
 
+    def add_expired(self, count: int) -> None:
+        """Count messages as expired in the next step."""
+        self.pending.expired += count
+
     def reopen(self, records: Range) -> None:
         """Let settled records be leased again (rule Q10)."""
         self.pending.reopened.add(*records)
