@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from millpond._core.models import json_names
 
@@ -24,9 +26,48 @@ def rivals_in(core_schema: Any) -> Rivals:
     return rivals
 
 
-def belongs_to_rival(rivals: Rivals, kind: type, key: str) -> bool:
-    """Whether another class in a union with `kind` has a field with this JSON key."""
-    return any(key in (json_names(rival) or ()) for rival in rivals.get(kind, ()))
+def aliases_in(core_schema: Any) -> set[str]:
+    """Return the JSON keys that a Pydantic core schema reads as aliases of fields."""
+    aliases: set[str] = set()
+    for node in _nodes(core_schema):
+        if alias := node.get("validation_alias"):  # a key, a path, or a list of paths
+            paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+            aliases.update(path[0] for path in paths)
+    return aliases
+
+
+def belongs_to_rival(value: Any, key: str, rivals: Iterable[type], given: Collection[str]) -> bool:
+    """Whether a JSON key that `value` dropped is a field of another class that the record could be.
+
+    A `Literal` field, such as `kind`, rules out other classes if the record has `given` it.
+    """
+    kind: type = type(value)
+    tags = {name: getattr(value, name) for name in _literals(kind) if name in given}
+    return any(
+        key in (json_names(rival) or ())
+        and all(tags[name] in allowed for name, allowed in _literals(rival).items() if name in tags)
+        for rival in rivals
+    )
+
+
+def given_fields(value: Any) -> Collection[str]:
+    """Return the fields of a decoded model that are known to come from the record, not from a default."""
+    if hasattr(value, "model_fields_set"):
+        return set(value.model_fields_set)
+    kind: type = type(value)
+    return [name for name in _literals(kind) if not hasattr(kind, name)]
+
+
+@lru_cache(maxsize=1024)
+def _literals(kind: Any) -> dict[str, tuple[Any, ...]]:
+    """Return the allowed values of each `Literal` field of a class."""
+    hints: dict[str, Any] = {}
+    if hasattr(kind, "model_fields_set"):
+        hints = {name: field.annotation for name, field in kind.model_fields.items()}
+    else:
+        with suppress(NameError, TypeError):  # it refers to a local class
+            hints = get_type_hints(kind)
+    return {name: get_args(hint) for name, hint in hints.items() if get_origin(hint) is Literal}
 
 
 def _nodes(part: Any) -> Iterator[dict[str, Any]]:

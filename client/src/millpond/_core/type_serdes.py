@@ -14,6 +14,7 @@ from types import UnionType
 from typing import Annotated, Any, Final, Generic, Literal, Protocol, TypeVar, Union, get_origin, overload
 
 from millpond._core.key_forms import Quoted, has_plain_form
+from millpond._core.model_unions import belongs_to_rival
 from millpond._core.models import TAG, is_model, json_names, takes_bytes, underlying_type, union_members
 from millpond._core.typed_json import Json, decode_strictly
 from millpond._core.unknown_fields import dropped_keys
@@ -85,8 +86,6 @@ class JsonUnion(Generic[T]):
         self._heads = {get_origin(it) or it: f'{{"{TAG}":"{it.__name__}"'.encode() for it in models}
         """How the JSON of each class starts."""
         self._by_head = dict(zip(self._heads.values(), self._by_name.values(), strict=True))
-        self._keys = {key for kind in self._heads for key in json_names(kind) or ()}
-        """The JSON keys of all the classes."""
 
     def encode(self, value: T, ctx: object = None, /) -> bytes:
         """Return the JSON of a value, with the name of its class. Raises InvalidRecord."""
@@ -127,8 +126,10 @@ class JsonUnion(Generic[T]):
             except ValueError as error:
                 reasons.append(f"{name}: {error}")
                 continue
-            if dropped := sorted(self._keys.intersection(dropped_keys(value, keys))):
-                reasons.append(f"{name}: it has no field `{dropped[0]}`")
+            given = [field for key, field in (json_names(type(value)) or {}).items() if key in keys]
+            dropped = dropped_keys(value, keys)
+            if lost := [key for key in dropped if belongs_to_rival(value, key, self._heads, given)]:
+                reasons.append(f"{name}: it has no field `{min(lost)}`")
             else:
                 fitting[name] = value
         if not fitting:

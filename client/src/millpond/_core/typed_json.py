@@ -13,7 +13,7 @@ from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
-from millpond._core.model_unions import Rivals, belongs_to_rival, rivals_in
+from millpond._core.model_unions import Rivals, aliases_in, belongs_to_rival, given_fields, rivals_in
 from millpond._core.models import TAG, bare_type, is_model, is_pydantic, underlying_type, union_members
 from millpond._core.plain_values import PlainTests
 from millpond._core.round_trips import (
@@ -171,9 +171,20 @@ class Json(Generic[T]):
 
     def decode(self, data: bytes, _ctx: object = None, /) -> T:
         """Return the value of some JSON. Raises ValueError, which names the field, if it does not fit."""
-        if type(data) is bytes and data.find(_QUOTED_TAG) < 0:
-            return self._read(data)
+        if type(data) is bytes:
+            if data.find(_QUOTED_TAG) < 0:
+                return self._read(data)
+            if data.startswith(self._own_heads):
+                try:
+                    return self._read(data)
+                except ValueError:
+                    pass  # the model may forbid unknown fields
         return self._decode_tagged(data)
+
+    @cached_property
+    def _own_heads(self) -> tuple[bytes, ...]:
+        """How `JsonUnion` starts a record of the annotated class, whose tag needs no check."""
+        return (f'{{"{TAG}":"{self._models[0].__name__}"'.encode(),) if len(self._models) == 1 else ()
 
     def _decode_tagged(self, data: bytes) -> T:
         from millpond._core.type_tags import check_tag, parse_tagged  # noqa: PLC0415 - it imports msgspec
@@ -207,9 +218,22 @@ class Json(Generic[T]):
 
     def _read_older(self, data: bytes) -> tuple[T | None, bool]:
         """Return the value as msgspec would have written it, or None; and whether it certainly did."""
-        with suppress(TypeError, ValueError):
-            return (None, False) if self._older is None else self._older.decode(data)
-        return None, False
+        if self._older is None:
+            return None, False
+        try:
+            value, is_certain = self._older.decode(data)
+        except (TypeError, ValueError):
+            return None, False
+        # msgspec neither writes nor reads aliases. Another producer may use them, and omit optional fields.
+        if self._aliases and unknown_field(
+            json.loads(data), value, None, lambda _, key: key in self._aliases
+        ):
+            return None, False
+        return value, is_certain
+
+    @cached_property
+    def _aliases(self) -> set[str]:
+        return aliases_in(_new_adapter(self._annotation).core_schema)
 
     def _read_either_form(self, data: bytes) -> T:
         """Decode a value of an annotation that Pydantic handles, although msgspec may have written it."""
@@ -229,7 +253,7 @@ class Json(Generic[T]):
         return value
 
     def _belongs_to_rival(self, model: object, key: str) -> bool:
-        return belongs_to_rival(self._rivals, type(model), key)
+        return belongs_to_rival(model, key, self._rivals.get(type(model), ()), given_fields(model))
 
     def _dropped_field(self, data: bytes, value: T, matters: Matters) -> str | None:
         """Return the path of a field of `data` that was dropped when it was decoded to `value`."""

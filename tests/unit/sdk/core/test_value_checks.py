@@ -10,7 +10,7 @@ from datetime import date
 from decimal import Decimal
 from enum import Enum
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -150,6 +150,34 @@ def test_untagged_json_does_not_match_a_member_by_dropping_the_field_of_another(
         decode((template % '{"id":7,"cents":null}').encode(), VALUE)
 
 
+class Card(pydantic.BaseModel):
+    kind: Literal["card"] = "card"
+
+
+@dataclass
+class Cash:
+    kind: Literal["cash"]
+
+
+class Transfer(pydantic.BaseModel):
+    kind: Literal["transfer"] = "transfer"
+    fee: int
+
+
+class Payment(pydantic.BaseModel):
+    method: Card | Cash | Transfer
+
+
+@pytest.mark.parametrize(("reader", "template"), [(Card | Cash | Transfer, "%s"), (Payment, '{"method":%s}')])
+def test_a_literal_field_in_the_record_rules_out_the_other_members(reader, template):
+    decode = decode_with(reader, "v")
+    for value in Card(), Cash("cash"):
+        read = decode((template % f'{{"kind":"{value.kind}","fee":1}}').encode(), VALUE)
+        assert getattr(read, "method", read) == value
+    with pytest.raises(ValueError, match="fee"):  # a default is no evidence
+        decode((template % '{"fee":null}').encode(), VALUE)
+
+
 @pytest.mark.parametrize(
     "fields",
     [{"event": Refunded(7, 5)}, {"events": {Refunded(7, 5)}}, {"by_id": {UUID(int=1): PaidByCard(7, 5)}}],
@@ -241,14 +269,41 @@ BINARY = b"i\xb7\x1d"  # "abcd" in Base64
         (Page[Hop], b'{"cursor":"abcd","items":[{}]}', Page(BINARY, [Hop()]), 0),
         (Row, b'["abcd"]', Row(BINARY), 0),
         (Row, b'["abcd",null]', Row(b"abcd"), 0),
+        (Renamed, b'{"body":"abcd","ip":null}', Renamed(b"abcd"), 0),
         # Either library may have written these, so they keep the meaning that they had for this class.
         (Packet, b'{"body":"abcd","hops":[]}', Packet(b"abcd", []), 1),
-        (Renamed, b'{"body":"abcd","ip":null}', Renamed(b"abcd"), 1),
+        (Renamed, b'{"body":"abcd"}', Renamed(b"abcd"), 1),
     ],
 )
 def test_the_fields_of_a_record_show_which_library_wrote_it(kind, data, value, count):
     value = value or Packet(b"", [], Packet(BINARY, [Hop()]))
     assert warnings_of(lambda: Json(kind).decode(data)) == (value, count)
+
+
+@dataclass
+class Sender:
+    name: Annotated[str, pydantic.Field(alias="fullName")] = ""
+
+
+@dataclass
+class Mail:
+    body: bytes
+    sender: Sender
+    address: Annotated[IPv4Address | None, pydantic.Field(validation_alias=pydantic.AliasChoices("ip"))] = (
+        None
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "value"),
+    [
+        ('"sender":{"fullName":"Ann"}', Mail(b"abcd", Sender("Ann"))),
+        ('"sender":{},"ip":"127.0.0.1"', Mail(b"abcd", Sender(), IPv4Address("127.0.0.1"))),
+        ('"sender":{"name":"fullName"},"removed":1', Mail(BINARY, Sender("fullName"))),
+    ],
+)
+def test_a_record_that_uses_an_alias_was_not_written_by_msgspec(fields, value):
+    assert Json(Mail).decode(f'{{"body":"abcd",{fields}}}'.encode()) == value
 
 
 # --- keys ---------------------------------------------------------------------------------------------
