@@ -93,7 +93,9 @@ def _judge(run: Run, options: argparse.Namespace, directory: Path) -> Outcome:
     outcome = Outcome(
         records=judge(history),
         jobs=jobs.judged(directory),
+        kinds=options.faults,
         strikes=strikes,
+        client_faults=run.nemesis.client_faults,
         outages=pauses(history, strikes, in_full=True),
         failures=run.failures,
         is_read_back=run.is_read_back,

@@ -9,6 +9,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -34,6 +35,9 @@ IMAGE: Final = "millpond:chaos"
 REMOVE_ATTEMPTS: Final = 3
 """After Ctrl-C, Docker may still be creating a container."""
 ERROR_LINES: Final = 10
+PROGRESS_SECONDS: Final = 10.0
+"""The interval between progress lines while Compose runs."""
+PROGRESS_CHARACTERS_MAX: Final = 90
 
 
 @contextmanager
@@ -121,7 +125,7 @@ def _compose(options: argparse.Namespace, directory: Path, action: str, *flags: 
             start_new_session=True,
         )
     try:
-        process.wait(COMPOSE_SECONDS_MAX)
+        _wait_with_progress(process, path)
     except subprocess.TimeoutExpired:
         raise ChaosError(f"`compose {action}` took more than {COMPOSE_SECONDS_MAX:.0f} s") from None
     finally:
@@ -131,6 +135,24 @@ def _compose(options: argparse.Namespace, directory: Path, action: str, *flags: 
     if process.returncode:
         last_lines = path.read_text(errors="replace").splitlines()[-ERROR_LINES:]
         raise ChaosError("\n  ".join([f"`compose {action}` failed:", *last_lines]))
+
+
+def _wait_with_progress(process: subprocess.Popen[bytes], log: Path) -> None:
+    """Wait for the process, and regularly print the last line of its log. Raises TimeoutExpired."""
+    began_at = time.monotonic()
+    while True:
+        try:
+            process.wait(PROGRESS_SECONDS)
+        except subprocess.TimeoutExpired:
+            seconds = time.monotonic() - began_at
+            if seconds >= COMPOSE_SECONDS_MAX:
+                raise
+            text = re.sub(r"\x1b\[[0-9;]*[A-Za-z]", "", log.read_text(errors="replace"))  # terminal codes
+            *_, line = "", *text.strip().splitlines()
+            with suppress(OSError):  # the terminal may be closed, and the cleanup must still finish
+                print(f"{seconds:5.0f} s  {line.strip()[:PROGRESS_CHARACTERS_MAX]}", flush=True)
+        else:
+            return
 
 
 def _credentials_of(containers: Containers, directory: Path) -> dict[str, str]:

@@ -1,6 +1,8 @@
 """What strikes the containers: drawn from a seed, one fault or two at a time, with quiet between them.
 
-The seed draws what is done, to what role and for how long; who has that role, the cluster says at that time.
+The first fault kills the controller. The other kinds are dealt from a shuffled deck, so that none is dealt
+twice before all have been. The seed also draws the role to strike and the duration; who has that role, the
+cluster says at that time.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -25,6 +27,8 @@ TWO_AT_ONCE: Final = 0.15
 """How often two brokers are struck at the same time."""
 WAITS_FOR_WHOLE: Final = 0.6
 """How often the next strike waits until the cluster is whole. Otherwise it meets what is being repaired."""
+FIRST_KILL_SECONDS: Final = 8.0
+"""How long the controller stays down after the first fault: long enough for a failover on a busy machine."""
 
 
 class Fault(NamedTuple):
@@ -74,8 +78,6 @@ FAULTS: Final = {
 }
 CLIENT: Final = "client"
 """The name of what befalls clients: a writer is killed, and another begins."""
-CLIENT_TOO: Final = 0.25
-"""How often that happens, beside a strike."""
 NAMES: Final = (*FAULTS, CLIENT)
 NAMES_WHEN_RUNNING: Final = ("kill", "term", "pause")
 """The only faults that are applied to a user's own cluster."""
@@ -83,6 +85,15 @@ ROLES: Final = (
     *("any", "any", "leader", "leader", "leader", "controller", "controller", "controller"),
     *("majority", "all"),
 )
+
+
+def deal(names: Sequence[str], drawn: random.Random) -> Iterator[str]:
+    """Yield kinds of faults forever, each once per round. `kill` comes first, if it is selected."""
+    deck = drawn.sample(names, k=len(names))
+    yield from sorted(deck, key=lambda name: name != "kill")
+    while True:
+        drawn.shuffle(deck)
+        yield from deck
 
 
 @dataclass
@@ -100,6 +111,9 @@ class Strike:
     """A majority was struck, or nobody can take over: what counts is how soon it works when that is over."""
     is_whole: bool = True
     """False: the engine did not do all of it, or not undo it at once. Its pauses say nothing."""
+    leader_changes: int = 0
+    """How far the leader epochs rose from this strike until the next, including during recovery."""
+    controller_changes: int = 0
 
     def __str__(self) -> str:
         done = ", ".join(
@@ -125,48 +139,74 @@ class Nemesis:
         tell: Callable[[str], None],
     ) -> None:
         self.strikes: list[Strike] = []
+        self.client_faults = 0
         self.failures: list[str] = []
         self._containers = containers
         self._observer = observer
         self._names = [name for name in names if name != CLIENT]
-        self._clients_too = CLIENT in names
         self._crash_client = crash_client
         self._random = random.Random(seed)
+        self._deck = deal(names, self._random)
         self._tell = tell
+        self._counted_epochs = 0
+        self._counted_controller: int | None = None
 
     async def run(self, until: float) -> None:
-        """At least one strike; the last one is healed, and the cluster whole, when this returns."""
+        """At least one fault; the last one is healed, and the cluster whole, when this returns."""
         is_last = False
+        await self._until_whole("the start")  # which also finds the controller
         while not (is_last or self.failures):
             await asyncio.sleep(self._random.uniform(*QUIET_SECONDS))
             waits = self._random.random() < WAITS_FOR_WHOLE
-            if self._clients_too and (self._random.random() < CLIENT_TOO or not self._names):
+            name = next(self._deck)
+            if name == CLIENT:
                 await self._crash_client()
-            strike = await self._strike() if self._names else None
+                self.client_faults += 1
+            elif name == "kill" and not self.strikes:
+                await self._kill_controller()
+                waits = True
+            else:
+                await self._strike(name)
             is_last = time.monotonic() >= until
-            if strike is not None and (waits or is_last):
-                await self._until_whole(strike)
+            if self.strikes and self.strikes[-1].whole_at is None and (waits or is_last):
+                await self._until_recovered(self.strikes[-1])
+        self._count_elections()
 
-    async def _strike(self) -> Strike:
+    async def _kill_controller(self) -> None:
+        if self._observer.controller is None and not await self._until_whole("the start"):
+            return
+        controller = self._observer.controller
+        assert controller is not None, "a whole cluster has one"
+        strike = await self._apply(["kill"], [controller], FIRST_KILL_SECONDS)
+        if not strike.is_whole:
+            self.failures.append("Docker failed to kill and restart the controller")
+
+    async def _strike(self, name: str) -> Strike:
         drawn = self._random
         role = drawn.choice(ROLES)
         count = {"majority": 2, "all": 3}.get(role, 2 if drawn.random() < TWO_AT_ONCE else 1)
         shuffled = drawn.sample(BROKERS, k=len(BROKERS))
         # More than one: mostly of one kind, which is what a power cut or a switch does.
-        kinds = [drawn.choice(self._names)] * count
+        kinds = [name] * count
         if drawn.random() < 0.5:
-            kinds = [drawn.choice(self._names) for _ in range(count)]
-        faults = [FAULTS[name] for name in kinds]
-        seconds = max(drawn.uniform(*fault.seconds) for fault in faults)
+            kinds[1:] = drawn.choices(self._names, k=count - 1)
+        seconds = max(drawn.uniform(*FAULTS[kind].seconds) for kind in kinds)
         first = {"leader": self._observer.busiest, "controller": self._observer.controller}.get(role)
         brokers = sorted(shuffled, key=lambda broker: broker != first)[:count]
+        return await self._apply(kinds, brokers, seconds)
+
+    async def _apply(self, kinds: Sequence[str], brokers: Sequence[int], seconds: float) -> Strike:
+        """Apply one fault to each of the brokers, and undo them after `seconds`."""
+        self._count_elections()
+        faults = [FAULTS[name] for name in kinds]
         strike = Strike(tuple(kinds), tuple(brokers), time.monotonic(), controller=self._observer.controller)
-        strike.counts_from_heal = count > 1 or not all(fault.minority_recovers for fault in faults)
+        strike.counts_from_heal = len(brokers) > 1 or not all(fault.minority_recovers for fault in faults)
         self.strikes.append(strike)
         overlap = "" if self._observer.is_whole else ", while the cluster is still recovering"
         self._tell(f"fault {len(self.strikes)}, for {seconds:.1f} s: {strike}{overlap}")
         await self._each(strike, [fault.begin for fault in faults])
         await asyncio.sleep(seconds)
+        self._count_elections()  # the old controller may be elected again once it is back
         strike.healing_at = time.monotonic()
         await self._each(strike, [fault.end for fault in faults])
         if not strike.is_whole:
@@ -174,6 +214,15 @@ class Nemesis:
         strike.healed_at = time.monotonic()
         self._tell(f"fault {len(self.strikes)} ended")
         return strike
+
+    def _count_elections(self) -> None:
+        """Attribute the changes in the metadata since the last call to the latest strike."""
+        epochs = self._observer.leader_epochs
+        controller = self._observer.controller or self._counted_controller
+        if self.strikes:
+            self.strikes[-1].leader_changes += epochs - self._counted_epochs
+            self.strikes[-1].controller_changes += controller != self._counted_controller
+        self._counted_epochs, self._counted_controller = epochs, controller
 
     async def _each(self, strike: Strike, what: Sequence[Callable[[Containers, int], None]]) -> None:
         """All at once: they are meant to meet."""
@@ -191,16 +240,21 @@ class Nemesis:
             strike.is_whole = False
             self._tell(f"Docker returned an error for broker-{broker}: {str(error)[-200:]}")
 
-    async def _until_whole(self, strike: Strike) -> None:
-        assert strike.healed_at is not None, "it is over"
+    async def _until_whole(self, since: str) -> bool:
+        """Wait until the cluster is whole. If that takes too long, record a failure and return False."""
         try:
             async with asyncio.timeout(WHOLE_SECONDS_MAX):
                 await self._observer.becomes_whole()
         except TimeoutError:
             self.failures.append(
-                f"the cluster did not recover within {WHOLE_SECONDS_MAX:.0f} s of fault {len(self.strikes)}:"
+                f"the cluster did not recover within {WHOLE_SECONDS_MAX:.0f} s of {since}:"
                 f" {self._observer.line()}"
             )
-            return
-        strike.whole_at = time.monotonic()
-        self._tell(f"all replicas are in sync after {strike.whole_at - strike.healed_at:.1f} s")
+            return False
+        return True
+
+    async def _until_recovered(self, strike: Strike) -> None:
+        assert strike.healed_at is not None, "it is over"
+        if await self._until_whole(f"fault {len(self.strikes)}"):
+            strike.whole_at = time.monotonic()
+            self._tell(f"all replicas are in sync after {strike.whole_at - strike.healed_at:.1f} s")

@@ -36,6 +36,13 @@ class Observer:
         self._asked_at = float("-inf")
         self._changed = asyncio.Event()
         self._agreements = 0
+        self._leader_epochs: dict[int, int] = {}
+        """The highest epoch seen for each partition, since an isolated broker reports old ones."""
+
+    @property
+    def leader_epochs(self) -> int:
+        """The sum of the partitions' leader epochs, which rises by one with each leader change."""
+        return sum(self._leader_epochs.values())
 
     @property
     def controller(self) -> int | None:
@@ -56,8 +63,8 @@ class Observer:
 
     @property
     def is_whole(self) -> bool:
-        """Every broker runs, every partition has a leader and all its replicas in sync."""
-        if self._seen is None:
+        """Every broker runs, one is the controller, and every partition has a leader and a full ISR."""
+        if self._seen is None or self.controller is None:
             return False
         topic, brokers = self._seen
         return all(broker.state == "running" for broker in brokers) and all(
@@ -129,6 +136,11 @@ class Observer:
                 else:
                     # A broker that lags may not know the topic yet.
                     if topic := next((topic for topic in topics if topic.name == self._topic), None):
-                        self._seen, self._asked_at = (topic, brokers), asked_at
-                        self._changed.set()
+                        self._record(topic, brokers, asked_at)
                 await asyncio.sleep(max(0.0, asked_at + POLL_SECONDS - time.monotonic()))
+
+    def _record(self, topic: TopicDescription, brokers: list[BrokerDescription], asked_at: float) -> None:
+        self._seen, self._asked_at = (topic, brokers), asked_at
+        for number, partition in enumerate(topic.partitions):
+            self._leader_epochs[number] = max(self._leader_epochs.get(number, 0), partition.leader_epoch)
+        self._changed.set()

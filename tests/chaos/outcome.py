@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.chaos.jobs import Jobs
 from tests.chaos.judge import OUT_OF_ORDER, Pause, Verdict
-from tests.chaos.nemesis import Strike
+from tests.chaos.nemesis import CLIENT, Strike
 
 SHOWN_MAX: Final = 3
 """Examples under each heading: one bug causes hundreds of the same."""
@@ -37,7 +37,10 @@ class Outcome:
 
     records: Verdict
     jobs: Jobs
+    kinds: Sequence[str]
+    """The kinds of faults that were selected."""
     strikes: Sequence[Strike]
+    client_faults: int
     outages: Sequence[Pause | None]
     """One for each strike; None if writes never resumed."""
     failures: Sequence[str]
@@ -57,6 +60,8 @@ class Outcome:
     def lines(self) -> Iterator[str]:
         """Yield examples of the problems, the counts, and PASSED or FAILED."""
         yield from self._examples()
+        yield from self._faults()
+        yield ""
         records = self.records
         rows = {
             "acknowledged": f"{records.acknowledged:,}",
@@ -76,6 +81,20 @@ class Outcome:
             yield f"FAILED: lost {records.lost:,} of {records.acknowledged:,} acknowledged records."
         else:
             yield "FAILED: see the problems above."
+
+    def _faults(self) -> Iterator[str]:
+        """Yield a table with a row for each selected kind, and for each mix of kinds that struck together."""
+        by_kind: dict[str, list[Strike]] = {kind: [] for kind in self.kinds}
+        for strike in self.strikes:
+            if strike.is_whole:
+                by_kind.setdefault("+".join(sorted(set(strike.names))), []).append(strike)
+        width = max(16, *(len(kind) + 2 for kind in by_kind))
+        yield f"{'fault':{width}}count  leader changes  controller changes"
+        for kind, strikes in by_kind.items():
+            count = self.client_faults if kind == CLIENT else len(strikes)
+            leader_changes = sum(strike.leader_changes for strike in strikes)
+            controller_changes = sum(strike.controller_changes for strike in strikes)
+            yield f"{kind:{width}}{count:5}{leader_changes:16}{controller_changes:20}"
 
     def _examples(self) -> Iterator[str]:
         groups = defaultdict[str, list[str]](list)

@@ -12,6 +12,8 @@ from tests.chaos.outcome import Outcome
 CLEAN = Outcome(
     records=Verdict(acknowledged=9, read_fresh=9, anomalies=[]),
     jobs=Jobs(sent=0, attempts=0, anomalies=[]),
+    kinds=["kill", "pause", "cut", "client"],
+    client_faults=0,
     strikes=[
         Strike(("kill",), (1,), 1.0, healing_at=3.0),
         Strike(("cut", "cut"), (1, 2), 5.0, healing_at=9.0),
@@ -26,6 +28,24 @@ def test_a_clean_run_passes_and_names_the_fault_of_its_longest_outage() -> None:
     *lines, last = CLEAN.lines()
     assert "longest outage  4.5 s, during fault 2 (2 of 3 brokers)" in lines
     assert last.startswith("PASSED")
+
+
+def test_the_verdict_counts_each_kind_and_its_elections() -> None:
+    strikes = [
+        Strike(("kill",), (1,), 1.0, leader_changes=4, controller_changes=1),
+        Strike(("kill", "kill"), (1, 2), 2.0, leader_changes=9),
+        Strike(("kill", "cut"), (1, 2), 3.0, leader_changes=2, controller_changes=2),
+        Strike(("pause",), (3,), 4.0, is_whole=False),
+    ]
+    lines = list(replace(CLEAN, strikes=strikes, client_faults=3).lines())
+    rows = {kind: list(map(int, counts)) for kind, *counts in map(str.split, lines[1 : lines.index("")])}
+    assert rows == {
+        "kill": [2, 13, 1],
+        "pause": [0, 0, 0],
+        "cut": [0, 0, 0],
+        "client": [3, 0, 0],
+        "cut+kill": [1, 2, 2],
+    }
 
 
 def test_a_run_can_fail_without_a_loss() -> None:
