@@ -178,9 +178,10 @@ PAGES: Final = (
             Part("admin.rebalance.RebalanceAdmin", ADMIN, title="Moving replicas"),
             Part("admin.transactions.TransactionAdmin", ADMIN, title="Transactions"),
             Part("admin.activity.ActivityAdmin", ADMIN, title="Overviews", own=True),
+            Part("admin.events.EventAdmin", ADMIN, title="Cluster events", own=True),
             Part("admin.demand.DemandAdmin", ADMIN, title="Autoscaling", own=True),
         ),
-        ("admin", "admin.activity", "admin.demand", "admin.rebalance", "admin.transactions"),
+        ("admin", "admin.activity", "admin.demand", "admin.events", "admin.rebalance", "admin.transactions"),
     ),
     Page(
         "admin-queues",

@@ -63,6 +63,15 @@ groups:
           summary: "{{ $value }} partitions are under-replicated"
           description: No records are lost, but fewer failures can be tolerated. A broker is down, slow or catching up.
 
+      # `changes` counts the scrapes in which a counter rose, so one failure of many partitions counts once.
+      - alert: MillpondReplicaFlapping
+        expr: max by (job, replica) (changes(millpond_isr_shrinks_total[30m])) >= 3
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
+          summary: Broker {{ $labels.replica }} keeps leaving and rejoining ISRs
+          description: It fell out of sync at least three times in 30 minutes. Writes pause each time until it is removed.
+
       - alert: MillpondThrottleLeft
         expr: max by (job) (millpond_topics_throttled) > 0 and sum by (job) (millpond_partitions_moving) == 0
         for: 15m

@@ -28,6 +28,7 @@ from millpond_broker.access.identity import Identity
 from millpond_broker.access.issuers import KeyFetcher
 from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
+from millpond_broker.cluster.event_recorder import EventRecorder
 from millpond_broker.cluster.feature_level import check_hold, record_before_append, record_rises
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
@@ -43,6 +44,7 @@ from millpond_broker.core.cluster.early_warnings import (
     unreached_issuers,
     uses_of_access,
 )
+from millpond_broker.core.cluster.events import Decisions, EventBuffer
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
@@ -224,6 +226,7 @@ class Broker:
         self._confirmations: Confirmations | None = None
         self._metadata: Metadata | None = None
         self._feed: Feed | None = None
+        self._events: EventRecorder | None = None
         self._topics: Topics | None = None
         self._features: Features | None = None
         self._controller: Controller | None = None
@@ -403,6 +406,9 @@ class Broker:
             streams.serve(Purpose.REPLICATION, partitions.serve_follower)
             subscriptions = Subscriptions(metadata, options.broker_id, directory.directory_id)
             streams.serve(Purpose.SUBSCRIPTION, subscriptions.serve)
+        decisions = Decisions(controller.why_fenced, partitions.why_left_isr)
+        self._events = EventRecorder(metadata, broker_id, incarnation, clock, decisions)
+        metadata.subscribe(self._events.follow)
         feed = Feed(metadata.image)
         metadata.subscribe(feed.publish)
         end_following = metadata.subscribe(partitions.follow)
@@ -715,6 +721,10 @@ class Broker:
         await metadata.propose(command)
         return metadata.image.version
 
+    def events(self) -> EventBuffer:
+        """Return the latest cluster events. Raises BrokerNotReady."""
+        return self._require_running(self._events).buffer
+
     def topics(self) -> Topics:
         """Return the service that administers topics. Raises BrokerNotReady."""
         return self._require_running(self._topics)
@@ -840,6 +850,7 @@ class Broker:
         yield from self.access.gauges()
         if self.access.is_required and self.phase is Phase.RUNNING:
             yield from self.quotas.gauges(image)
+        yield from () if self._events is None else self._events.gauges()
         yield from gauges.of_cluster(image, self.options.broker_id)
         yield from gauges.of_partitions(self._partitions or (), image, self._clock.now_ms())
         yield from gauges.of_traffic(self.metrics, image, self._files)

@@ -199,6 +199,7 @@ def test_a_cluster_gets_voters_loses_a_broker_and_balances_itself(start) -> None
     operator.follow("millpond topic create orders --partitions 1 --replicas 3")
     operator.send("orders", b"first")
     assert "orders" in operator.follow(recipe("monitoring.md", "cluster brokers"))
+    assert "broker_joined" in operator.follow(recipe("monitoring.md", "cluster events"))
 
     operator.follow(recipe("scaling.md", "add-voter 4"))
     assert [broker.voter for broker in admin.brokers()] == [True] * 5

@@ -24,6 +24,7 @@ from millpond.v1 import (
     admin_pb2,
     backup_pb2,
     errors_pb2,
+    events_pb2,
     fetch_pb2,
     groups_pb2,
     keys_pb2,
@@ -71,6 +72,7 @@ MODULES: Final = (
     activity_pb2,
     admin_pb2,
     backup_pb2,
+    events_pb2,
     fetch_pb2,
     groups_pb2,
     keys_pb2,
@@ -174,6 +176,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AccessService/CheckLogins": lambda _: access_pb2.CheckLoginsRequest(),
     "ActivityService/Measure": lambda _: activity_pb2.MeasureRequest(with_topics=True, with_queues=True),
     "ActivityService/ReadHistory": lambda _: activity_pb2.ReadHistoryRequest(),
+    "EventService/ListEvents": lambda _: events_pb2.ListEventsRequest(partitions_max=100),
     "GroupService/Join": lambda _: groups_pb2.MemberRequest(
         request_id=1, join=groups_pb2.JoinGroup(group="acme.readers", member_id="m", topics=[TOPIC])
     ),

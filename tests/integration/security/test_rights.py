@@ -10,6 +10,8 @@ import pytest
 import millpond
 from millpond.errors import Forbidden, UnknownTopic
 from millpond.v1 import metadata_pb2
+from millpond.wire.cluster_events import PartitionChange
+from millpond_broker.core.cluster.events import Event
 from tests.integration.security.calls import answer
 from tests.integration.security.secured import Secured
 from tests.support.served_broker import serving
@@ -171,3 +173,22 @@ async def test_the_dry_run_names_the_rule(cluster: Secured) -> None:
     found = await admin.test_access("bob", "write", "topic:orders-eu")
     assert (found.allowed, found.rule) == (False, None)
     assert "no rule allows bob to write topic:orders-eu" in found.reason
+
+
+async def test_cluster_events_show_only_the_topics_that_the_caller_may_see(cluster: Secured) -> None:
+    changes = [PartitionChange(name, 0, 1, 2, (1, 2), (2,), (), ()) for name in ("acme.orders", "payroll")]
+    buffer = cluster.served.broker.events()
+    index = buffer.covered[-1][1] + 1000
+    events = [Event(index, 0, "leader_elected", "", None, tuple(changes[first:]), True) for first in (0, 1)]
+    buffer.add(buffer.covered[-1][1], index, events)
+    await cluster.admin.admin.add_members("tenant:acme", "shop")
+    await cluster.admin.admin.add_rule("tenant:acme", "read", "topic:*")
+
+    async def seen(client: millpond.Client, topic: str | None = None) -> list[tuple]:
+        listed = await client.admin.events(topic=topic)
+        return [(it.partition_count, *(p.topic for p in it.partitions)) for it in listed if it.index == index]
+
+    shop = await cluster.client("shop")
+    assert await seen(cluster.admin) == [(2, "acme.orders", "payroll"), (1, "payroll")]
+    assert await seen(shop) == await seen(shop, "orders") == [(1, "orders")]
+    assert await seen(shop, "payroll") == await seen(await cluster.client("stranger")) == []

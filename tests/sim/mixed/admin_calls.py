@@ -54,6 +54,7 @@ CHECKS: Final = (
     "schedule",
     "transaction",
     "figures",
+    "events",
     "access",
     "issuer",
     "rights",
@@ -199,6 +200,20 @@ class AdminCaller(Program):
         history = await client.admin.history()
         for name, series in history.series.items():
             _check(f"the length of the series {name}", len(series), len(history.times))
+
+    async def _check_events(self, client: Client, _name: str) -> None:
+        """Between gaps, each change of a partition starts from the state that the previous one left."""
+        states: dict[tuple[str, int], tuple[int, Any]] = {}
+        for event in await client.admin.events(limit=1000):
+            if event.kind == "gap" or len(event.partitions) < event.partition_count:
+                states.clear()
+            for change in event.partitions:
+                key = change.topic, change.partition
+                index, state = states.get(key, (event.index, None))
+                if index < event.index and change.topic in TOPICS:  # others may be deleted and recreated
+                    before = change.old_leader, set(change.old_isr)
+                    _check(f"the state of {key} before index {event.index}", before, state)
+                states[key] = event.index, (change.new_leader, set(change.new_isr))
 
     async def _check_access(self, client: Client, name: str) -> None:
         admin = client.admin

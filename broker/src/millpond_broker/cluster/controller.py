@@ -106,6 +106,10 @@ class Controller:
                     self._term = None
                     task.cancel()
 
+    def why_fenced(self, broker_id: int) -> str:
+        """Return why this controller ended the broker's latest session, or "" if it did not."""
+        return "" if self._term is None else self._term.why_ended.get(broker_id, "")
+
     # --- heartbeats -------------------------------------------------------------------------------------
 
     def beat(self, beat: HeartbeatRequest) -> HeartbeatReply:
@@ -142,6 +146,8 @@ class _ControllerTerm:
 
     def __init__(self, host: ControllerHost, epoch: int) -> None:
         self.is_claimed = False
+        self.why_ended: dict[int, str] = {}
+        """Why each broker's latest session ended."""
         self._host = host
         self._metadata = host.metadata
         self._epoch = epoch
@@ -258,6 +264,7 @@ class _ControllerTerm:
         incarnation = await self._incarnation_of(probe)
         self._sessions.probed(probe, incarnation, self._now_ms())
         if incarnation != probe.incarnation:
+            self.why_ended[probe.broker_id] = "unreachable"
             event(_log, logging.INFO, "broker_gone", broker=probe.broker_id, epoch=probe.broker_epoch)
             self._wake.set()
 
@@ -289,6 +296,7 @@ class _ControllerTerm:
                 await asyncio.sleep(0)
             self._update_sessions()
             for broker_id in self._sessions.tick(self._now_ms()):
+                self.why_ended[broker_id] = "no_heartbeats"
                 event(_log, logging.INFO, "broker_silent", broker=broker_id)
                 self._wake.set()
 

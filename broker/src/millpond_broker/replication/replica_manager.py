@@ -270,6 +270,13 @@ class ReplicaManager:
 
     # --- look-up --------------------------------------------------------------------------------------
 
+    def why_left_isr(self, topic_id: bytes, number: int, replica: int) -> str:
+        """Return why this leader has asked to remove a replica from an ISR, or "" if it has not."""
+        partition = self._held.get((topic_id, number))
+        if partition is None or partition.leader is None:
+            return ""
+        return partition.leader.in_sync.why_leaving(replica)
+
     def find(self, topic_id: bytes, number: int) -> Partition:
         """Return the partition, even if it is not led here. Raises InvalidRequest, UnknownTopic,
         UnknownPartition, NotLeader or BrokerNotReady.

@@ -160,6 +160,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         ),
         "ActivityService/Measure": _served(MethodRights(note=_FILTERED_NOTE)),
         "ActivityService/ReadHistory": _served(MethodRights(note=_FILTERED_NOTE)),
+        "EventService/ListEvents": _served(MethodRights(note=_FILTERED_NOTE)),
         "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
         "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),
         "GroupService/CommitUnsubscribed": MethodRights((_group(_READ), _topic(_READ, "offsets.topic_id"))),

@@ -29,6 +29,7 @@ from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
 from millpond.admin.demand import DemandAdmin
+from millpond.admin.events import EventAdmin
 from millpond.admin.groups import GroupAdmin
 from millpond.admin.issuers import IssuerAdmin
 from millpond.admin.queue_contents import QueueContents
@@ -186,6 +187,7 @@ class Admin(
     MessageTraces,
     ActivityAdmin,
     DemandAdmin,
+    EventAdmin,
     GroupAdmin,
     ScanAdmin,
     QueueReruns,

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from millpond import admin as asyncio_admin
 from millpond._runtime.loop_thread import LoopThread
+from millpond.admin.events import ClusterEvent
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -54,6 +55,7 @@ class Admin:
     status = _as_blocking(asyncio_admin.Admin.status)
     measure = _as_blocking(asyncio_admin.Admin.measure)
     measure_demand = _as_blocking(asyncio_admin.Admin.measure_demand)
+    events = _as_blocking(asyncio_admin.Admin.events)
     history = _as_blocking(asyncio_admin.Admin.history)
     scan_records = _as_blocking(asyncio_admin.Admin.scan_records)
     scan_queue = _as_blocking(asyncio_admin.Admin.scan_queue)
@@ -117,3 +119,21 @@ class Admin:
     set_schema_settings = _as_blocking(asyncio_admin.Admin.set_schema_settings)
     list_transactions = _as_blocking(asyncio_admin.Admin.list_transactions)
     abort_transaction = _as_blocking(asyncio_admin.Admin.abort_transaction)
+
+    def follow_events(
+        self, *, topic: str | None = None, limit: int = 0, partitions_max: int = 100
+    ) -> Iterator[ClusterEvent]:
+        """Yield cluster events as they happen, within about a second. It keeps waiting during an outage.
+
+        Args:
+            topic: Leave out the partitions of other topics.
+            limit: How many earlier events to yield first.
+            partitions_max: The maximum number of partitions listed in one event.
+        """
+        events = self._inner.follow_events(topic=topic, limit=limit, partitions_max=partitions_max)
+
+        async def next_event() -> ClusterEvent:
+            return await anext(events)
+
+        while True:
+            yield self._thread.run(next_event)

@@ -98,6 +98,7 @@ from millpond_broker.core.metadata.commands import (
     Undecodable,
     UnfenceBroker,
 )
+from millpond_broker.core.metadata.history import with_history
 from millpond_broker.core.metadata.image import (
     EMPTY,
     BrokerImage,
@@ -252,7 +253,7 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
     changed, result = _execute(image, index, envelope)
     if _should_remember(image, envelope.command, result):
         changed = replace(changed, proposers=frozen(_proposers_with_result(image, index, envelope, result)))
-    return replace(changed, version=index), result
+    return with_history(image, replace(changed, version=index), envelope.command), result
 
 
 def _undecodable_if_above_level(image: MetadataImage, envelope: Envelope) -> Envelope:

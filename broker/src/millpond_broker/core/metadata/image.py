@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from itertools import chain, compress, count
 from operator import is_not
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import ClusterReadOnly
 from millpond_broker.core.metadata.access import NO_ACCESS, AccessImage
-from millpond_broker.core.metadata.commands import Assignment, Pairs, Voter
+from millpond_broker.core.metadata.commands import Assignment, Command, Pairs, Undecodable, Voter
 from millpond_broker.core.metadata.results import CommandResult
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import QueueSettings
@@ -346,6 +346,23 @@ PRIMARY: Final = ClusterRole()
 """The role of a cluster that was never given one."""
 
 
+class Change(NamedTuple):
+    """What one command changed. `before` and `after` have only the version, controller and members."""
+
+    command: Command | Undecodable
+    before: MetadataImage
+    after: MetadataImage
+    partitions: tuple[tuple[TopicImage, int, PartitionImage, PartitionImage], ...]
+    """The topic, number, old state and new state of each changed partition."""
+
+
+class History(NamedTuple):
+    """All changes of brokers and partitions after an index, oldest first. See `history.py`."""
+
+    after_index: int
+    changes: tuple[Change, ...]
+
+
 @dataclass(frozen=True, slots=True)
 class MetadataImage:
     """The cluster's metadata after one command, immutable.
@@ -375,6 +392,8 @@ class MetadataImage:
     role: ClusterRole = PRIMARY
     summary: TopicSummary | None = field(default=None, compare=False, repr=False)
     """Derived from `topics`, so it is in no snapshot and no digest."""
+    history: History | None = field(default=None, compare=False, repr=False)
+    """Also in no snapshot and no digest. None until a command is applied to a snapshot."""
 
 
 EMPTY = MetadataImage()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from millpond_broker.core.metadata.commands import InSyncMember
@@ -120,6 +120,8 @@ class WantedIsr:
     unseated: tuple[int, ...] = ()
     """Members that leave without all records that they had acknowledged, and must not enter the ELR either
     (rule 37)."""
+    reasons: Mapping[int, str] = field(default_factory=dict, compare=False)
+    """Why each member leaves, for the leader's log."""
 
 
 class AlterOutcome(enum.Enum):
@@ -175,6 +177,10 @@ class InSync:
         """Whether a request to change the ISR is in progress. Further ones have to wait."""
         return self._pending is not None
 
+    def why_leaving(self, broker_id: int) -> str:
+        """Return the reason for which the pending request removes a member, or "" if it does not."""
+        return "" if self._pending is None else self._pending.wanted.reasons.get(broker_id, "")
+
     def is_eligible(self, broker_id: int, broker_epoch: int) -> bool:
         """Whether a replica may join according to the metadata (rule 10)."""
         eligibility = self.committed.brokers.get(broker_id)
@@ -204,7 +210,7 @@ class InSync:
     def want(
         self,
         joining: Collection[InSyncMember],
-        leaving: Collection[int],
+        leaving: Mapping[int, str],
         unseated: Collection[int],
         now_ms: int,
         *,
@@ -212,8 +218,8 @@ class InSync:
     ) -> WantedIsr | None:
         """Return the ISR to request from the controller, if a change is needed and none is in progress.
 
-        `unseated` is as in `WantedIsr`. With `clears_elr`, even an unchanged ISR is requested, since applying
-        that request clears the ELR (rule 13).
+        `leaving` has the reason for each member, and `unseated` is as in `WantedIsr`. With `clears_elr`, even
+        an unchanged ISR is requested, since applying that request clears the ELR (rule 13).
         """
         if self._pending is not None:
             return None
@@ -230,6 +236,7 @@ class InSync:
             partition_epoch=self.committed.partition_epoch,
             isr=tuple(sorted(members, key=lambda member: member.broker_id)),
             unseated=tuple(sorted(unseated)),
+            reasons=leaving,
         )
         joining_ids = frozenset(member.broker_id for member in joining)
         self._pending = _PendingIsrChange(wanted, joining_ids - isr, now_ms + ASK_AGAIN_MS)

@@ -421,7 +421,7 @@ class Leader(Generic[W]):
             may_commit = False
             has_something_to_commit = before < ends.log_end or bool(self._for_roll_call.heap)
             if wanted is None and has_something_to_commit:
-                wanted = self.in_sync.want((), (), (), now_ms, clears_elr=True)
+                wanted = self.in_sync.want((), {}, (), now_ms, clears_elr=True)
         has_moved = False
         if may_commit and before < ends.own_end:
             committed_end = self._committed_end()
@@ -490,7 +490,7 @@ class Leader(Generic[W]):
         if self.in_sync.is_asking:
             return None
         joining = []
-        leaving = set()
+        leaving: dict[int, str] = {}
         unseated = set()
         for follower in self.followers.all:
             broker_id = follower.broker_id
@@ -499,13 +499,13 @@ class Leader(Generic[W]):
             elif broker_id in self.in_sync.committed.isr:
                 if follower.went_back:
                     unseated.add(broker_id)
-                must_leave = follower.went_back or follower.is_leaving
-                if is_tick and not must_leave:
-                    must_leave = self._is_lagging(follower, now_ms)
-                if must_leave:
-                    leaving.add(broker_id)
+                    leaving[broker_id] = "lost_records"
+                elif follower.is_leaving:
+                    leaving[broker_id] = "disk_stalled"
+                elif is_tick and self._is_lagging(follower, now_ms):
+                    leaving[broker_id] = "lagging" if follower.has_session else "disconnected"
         if is_tick and self.in_sync.committed.avoided:
-            leaving.update(self._slow_to_spare(leaving))
+            leaving |= dict.fromkeys(self._slow_to_spare(set(leaving)), "disk_slow")
         return self.in_sync.want(joining, leaving, unseated, now_ms)
 
     def _slow_to_spare(self, leaving: set[int]) -> list[int]:

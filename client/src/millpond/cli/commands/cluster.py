@@ -13,6 +13,7 @@ import click
 
 from millpond.cli import readers
 from millpond.cli.app import CommandGroup
+from millpond.cli.cluster_events import events
 from millpond.cli.health import (
     Problem,
     age_of,
@@ -60,6 +61,9 @@ def command() -> None:
       millpond cluster status
       millpond cluster brokers -o json
     """
+
+
+command.add_command(events)
 
 
 @command.command("brokers")

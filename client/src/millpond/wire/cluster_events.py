@@ -1,0 +1,98 @@
+"""The kinds of cluster events, and their descriptions for brokers' logs and for clients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+EXAMPLES_MAX: Final = 3
+"""How many partitions a description names."""
+
+_KINDS: Final = {
+    "broker_registered": "broker {broker} started",
+    "broker_joined": "broker {broker} joined the cluster",
+    "broker_stopping": "broker {broker} is shutting down",
+    "broker_fenced": "broker {broker} was fenced",
+    "broker_forgotten": "the data directory of broker {broker} was forgotten",
+    "controller_elected": "broker {broker} became the controller",
+    "voter_added": "broker {broker} became a voter",
+    "voter_removed": "broker {broker} is no longer a voter",
+    "leader_elected": "{partitions} got a new leader",
+    "leader_lost": "{partitions} went offline",
+    "isr_shrunk": "broker {broker} left the ISR of {partitions}",
+    "isr_expanded": "broker {broker} joined the ISR of {partitions}",
+    "move_started": "{partitions} started moving",
+    "move_finished": "{partitions} finished moving",
+    "move_cancelled": "the move of {partitions} was cancelled",
+    "gap": "no reachable broker has a record of what happened here",
+}
+_REASONS: Final = {
+    "no_heartbeats": "its heartbeats stopped: it is frozen, overloaded or cut off",
+    "unreachable": "the controller cannot reach it: it is down, frozen or cut off",
+    "stopped": "it has shut down",
+    "broker_fenced": "broker {broker} was fenced",
+    "broker_stopping": "broker {broker} is shutting down",
+    "broker_joined": "broker {broker} is back",
+    "broker_registered": "broker {broker} restarted",
+    "broker_forgotten": "broker {broker} lost its data directory",
+    "caught_up": "it caught up",
+    "out_of_sync": "the leader found it out of sync",
+    "lagging": "it is connected to the leader, but does not keep up",
+    "disconnected": "it is not connected to the leader",
+    "lost_records": "it lost records that it had acknowledged",
+    "disk_stalled": "its disk is not responding",
+    "disk_slow": "its disk is slow",
+    "resigned": "broker {broker} resigned after a storage problem",
+    "reassigned": "replicas were reassigned",
+    "clean": "an in-sync replica became available",
+    "preferred": "leadership returned to the preferred replica",
+    "relieving": "the leader has a slow disk or a wrong clock, or its followers cannot reach it",
+    "compared": "the replica with the longest log was chosen after an unclean shutdown",
+    "compared_in_doubt": "the longest available log was chosen, and records may be lost",
+    "recovering": "no replica is known to have all records, and records may be lost",
+    "unclean": "an unclean election was held, and records may be lost",
+}
+
+
+class PartitionChange(NamedTuple):
+    """A partition before and after a cluster event. A leader is None while the partition is offline."""
+
+    topic: str
+    partition: int
+    old_leader: int | None
+    new_leader: int | None
+    old_isr: tuple[int, ...]
+    new_isr: tuple[int, ...]
+    old_replicas: tuple[int, ...]
+    """The replicas before the event. For a move, the replicas that it starts from."""
+    new_replicas: tuple[int, ...]
+    """The replicas after the event. For a move, its target."""
+
+
+def describe(
+    kind: str, reason: str, broker: int | None, partitions: Sequence[PartitionChange], count: int
+) -> str:
+    """Describe an event in one line. `count` includes the partitions that are not listed."""
+    noun = "1 partition" if count == 1 else f"{count:,} partitions"
+    text = _KINDS[kind].format(broker=broker, partitions=noun) if kind in _KINDS else kind
+    if reason in _REASONS:
+        why = (
+            _REASONS[reason].replace("broker {broker}", "it") if kind.startswith("isr") else _REASONS[reason]
+        )
+        text += f" because {why.format(broker=broker)}"
+    examples = [describe_change(kind, change) for change in partitions[:EXAMPLES_MAX]]
+    if examples and count > len(examples):
+        examples.append(f"{count - len(examples):,} more")
+    return f"{text} ({'; '.join(examples)})" if examples else text
+
+
+def describe_change(kind: str, change: PartitionChange) -> str:
+    """Show the part of a partition's state that this kind of event changes."""
+    if kind.startswith("leader"):
+        what, old, new = "leader", [change.old_leader], [change.new_leader]
+    elif kind.startswith("isr"):
+        what, old, new = "ISR", [*sorted(change.old_isr)], [*sorted(change.new_isr)]
+    else:
+        what, old, new = "replicas", [*change.old_replicas], [*change.new_replicas]
+    before, after = (",".join(str(each) for each in ids if each) or "none" for ids in (old, new))
+    return f"{change.topic}-{change.partition}: {what} {before} -> {after}"
