@@ -348,6 +348,7 @@ class Broker:
                     ready()
                 await stopping.wait()
                 parts.disks.is_stopping = True
+                self.health_monitor.is_stopping = True
                 if not await member.leave(self.options.stop_seconds_max):
                     # This is the last running broker, so no follower will acknowledge the waiting batches.
                     partitions.end_waits()

@@ -118,12 +118,31 @@ async def test_a_damaged_log_is_reported_by_its_partition_and_where_it_is_damage
         assert "the log is damaged (orders-0): " in served.broker.health_monitor.current[0].text
 
 
-def test_too_few_replicas_in_sync_are_a_health_problem_once_it_lasts(tmp_path: Path) -> None:
+def partition_with_too_few_in_sync() -> Any:
     few = InSync(Member(1, 1), 1, Committed(1, frozenset({1, 2}), frozenset({1}), 2, {}))
     leader = SimpleNamespace(in_sync=few)
     name = TopicPartition("orders", 3)
     log = SimpleNamespace(corruption=None, failure=None)
-    partition: Any = SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, damage=ReplicaDamage())
+    return SimpleNamespace(key=(b"t", 3), name=name, log=log, leader=leader, damage=ReplicaDamage())
+
+
+@pytest.mark.parametrize("checks_before_stop", [0, FEW_CHECKS_MIN, FEW_CHECKS_MIN + 1])
+def test_a_stopping_broker_reports_only_the_missing_brokers_that_it_reported_before(
+    checks_before_stop: int,
+) -> None:
+    partition = partition_with_too_few_in_sync()
+    syncer: Any = SimpleNamespace(pending_seconds=0.0)
+    monitor, files = HealthMonitor(), WatchedFiles(OsFiles())
+    for check in range(4 * FEW_CHECKS_MIN):
+        monitor.is_stopping = check >= checks_before_stop
+        monitor.check_states([partition], syncer, files)
+        monitor.check_peers([2])
+    expected = ["peer_unreachable", "too_few_in_sync"] if checks_before_stop > FEW_CHECKS_MIN else []
+    assert [problem.kind for problem in monitor.current] == expected
+
+
+def test_too_few_replicas_in_sync_are_a_health_problem_once_it_lasts(tmp_path: Path) -> None:
+    partition = partition_with_too_few_in_sync()
     syncer: Any = SimpleNamespace(pending_seconds=0.0)
     monitor, files = HealthMonitor(), WatchedFiles(OsFiles())
     for _ in range(FEW_CHECKS_MIN):

@@ -128,6 +128,29 @@ def test_a_voter_that_stops_is_nothing_to_warn_of(voter: MakeVoter, caplog: pyte
     assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
 
 
+@pytest.mark.parametrize("is_stopping", [True, False])
+def test_dropping_a_link_with_unread_messages_is_a_warning_unless_the_voter_stops(
+    voter: MakeVoter, caplog: pytest.LogCaptureFixture, *, is_stopping: bool
+) -> None:
+    caplog.set_level(logging.INFO)
+    two = voter(2)
+
+    def take(_peer: int, _message: bytes) -> bool:
+        if is_stopping:
+            two.links._incoming.close()
+        return is_stopping  # otherwise the voter has no room
+
+    def levels() -> list[int]:
+        return [record.levelno for record in caplog.records if record.getMessage() == "peer_broken_off"]
+
+    two.told.take = take
+    with RawPeer(two.address) as peer:
+        peer.handshake(2)
+        peer.messages(b"first", b"second")
+        block_until(lambda: bool(levels()))
+    assert levels() == [logging.INFO if is_stopping else logging.WARNING]
+
+
 def test_a_voter_may_be_connected_to_before_it_is_there(voter: MakeVoter) -> None:
     one, two = voter(1), voter(2)
     address = two.address

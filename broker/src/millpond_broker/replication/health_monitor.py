@@ -79,6 +79,10 @@ class HealthMonitor:
         # The elections in doubt, at most one for each partition, with the last check that reports each.
         self._doubts: dict[Symptom, int] = {}
         self._current: tuple[HealthProblem, ...] = ()
+        self.is_stopping = False
+        """Whether this broker was told to stop. When a whole cluster stops, each broker sees the others leave
+        for as long as its own stop takes. So missing replicas and peers no longer become problems, while
+        those that were reported before remain."""
 
     @property
     def current(self) -> tuple[HealthProblem, ...]:
@@ -118,7 +122,7 @@ class HealthMonitor:
             if not is_log_intact or partition.damage.lost_records:
                 symptoms += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
-                checks = self._too_few_checks.get(partition.key, 0) + 1
+                checks = self._count_check(self._too_few_checks.get(partition.key, 0))
                 too_few_checks[partition.key] = checks
                 if checks > FEW_CHECKS_MIN:
                     symptoms.append(_too_few_in_sync_problem(partition, leader.in_sync.committed))
@@ -161,7 +165,9 @@ class HealthMonitor:
         come back.
         """
         before = self._unreached_checks
-        self._unreached_checks = {broker_id: before.get(broker_id, 0) + 1 for broker_id in sorted(unreached)}
+        self._unreached_checks = {
+            broker_id: self._count_check(before.get(broker_id, 0)) for broker_id in sorted(unreached)
+        }
         names = [
             f"broker {broker_id}"
             for broker_id, checks in self._unreached_checks.items()
@@ -200,6 +206,9 @@ class HealthMonitor:
         kinds = {problem.kind for problem in self._current}
         for kind in HealthProblemKind:
             yield "trouble", {"kind": kind.value}, int(kind in kinds)
+
+    def _count_check(self, checks: int) -> int:
+        return checks if self.is_stopping else checks + 1
 
     def _update(self) -> None:
         """Bring `current` up to date, and log the kinds of problems that have begun or ended."""

@@ -110,7 +110,7 @@ class IncomingLinks:
             self._receive(link, requests)
         except LinkRefused as refused:
             self._log.tell(
-                logging.WARNING,
+                logging.INFO if refused.reason is Reason.CLOSED else logging.WARNING,
                 "peer_refused" if link is None else "peer_broken_off",
                 peer,
                 refused.reason,
@@ -160,6 +160,8 @@ class IncomingLinks:
     def _receive(self, link: _IncomingLink, requests: Iterator[bytes]) -> None:
         for message in link.messages(requests):
             with link.turn:
+                if link.over and self._closed:
+                    raise LinkRefused(Reason.CLOSED, "this voter is stopping")
                 if link.over:
                     raise LinkRefused(Reason.REPLACED, "replaced by a newer link")
                 room = self._events.on_message(link.peer, message)
