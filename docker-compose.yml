@@ -53,6 +53,7 @@ x-environment: &environment
   MILLPOND_CLUSTER__VOTERS: 1@peer-1:7071,2@peer-2:7071,3@peer-3:7071
   MILLPOND_CLUSTER__SECRET_FILE: /run/cluster/secret
   MILLPOND_HOLD_FEATURE_LEVEL: "${MILLPOND_HOLD_FEATURE_LEVEL:-}"
+  MILLPOND_BROKER__LOG_LEVEL: # from your shell or `.env`, if it is set there
 
 services:
   # Generates the shared secret for inter-broker authentication, then exits.
@@ -145,6 +146,7 @@ services:
     environment:
       MILLPOND_BOOTSTRAP: broker-1:${MILLPOND_PORT_1:-7070},broker-2:${MILLPOND_PORT_2:-7080},broker-3:${MILLPOND_PORT_3:-7090}
       MILLPOND_HTTP__LISTEN: 0.0.0.0:7075 # for the health check
+      MILLPOND_GATEWAY_LOG_LEVEL: # from your shell or `.env`, if it is set there
     ports:
       - 127.0.0.1:${MILLPOND_GATEWAY_PORT:-7075}:7075
       - 127.0.0.1:${MILLPOND_MQTT_PORT:-7076}:7076

@@ -62,6 +62,6 @@ def test_operators_find_what_the_log_of_a_broker_has_to_report():
         (ROOT / "docs/reference/log-events.md").read_text().split("\n## Log events\n")[1].split("\n## ")[0]
     )
     rows = [line.split(" | ")[0] for line in section.splitlines() if line.startswith("| `")]
-    told = {word for row in rows[1:] for word in re.findall(r"`(\w+)`", row)} - {"kind"}
+    told = {word for row in rows[1:] for word in re.findall(r"`(\w+)`", row)} - {"kind", "event"}
     assert errors - told == set()
     assert [word for word in sorted(told) if f'"{word}"' not in sources] == []

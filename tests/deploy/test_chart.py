@@ -349,6 +349,13 @@ def pods_of(found: dict[tuple[str, str], Any]) -> dict[str, Any]:
     return pods
 
 
+def test_the_log_level_reaches_brokers_and_gateways(tmp_path: Path) -> None:
+    pods = pods_of(rendered(tmp_path, {**EVERYTHING, "logLevel": "debug"}))
+    commands = [pod["spec"]["containers"][0].get("args", [""]) for pod in pods.values()]
+    assert sorted(args[0] for args in commands if "--log-level=debug" in args) == ["broker", *["gateway"] * 3]
+    assert helm(tmp_path, {**SECRET, "logLevel": "loud"}, "log").returncode != 0
+
+
 def test_every_pod_follows_the_values_for_a_platform(tmp_path: Path) -> None:
     found = rendered(tmp_path, PLATFORM)
     assert {each["metadata"]["labels"]["cost"] for each in found.values()} == {"17"}

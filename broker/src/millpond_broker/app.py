@@ -30,7 +30,7 @@ from millpond.wire._loading import loading
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
 from millpond_broker.access.admin_token import read_first_token
-from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker, Phase
+from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.cluster.takeover import Alone, DryRunEnded
 from millpond_broker.config import Config, load
@@ -95,6 +95,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     parser = argparse.ArgumentParser(prog="millpond broker", description="Run one broker in the foreground.")
     parser.add_argument("--config", type=Path, metavar="FILE", help="configuration file in TOML format")
+    parser.add_argument("--log-level", metavar="LEVEL", help="overrides the setting broker.log_level")
     parser.add_argument(
         "--exit-with-parent",
         action="store_true",
@@ -109,12 +110,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--lose-records and --dry-run need --alone")
     say = partial(print, file=sys.stderr, flush=True)
     alone = Alone(say, arguments.lose_records, arguments.dry_run) if arguments.alone else None
+    overrides = {} if arguments.log_level is None else {"broker.log_level": arguments.log_level}
     raise_descriptor_limit()
     keep_freed_memory()
     share_thread_heaps()
     try:
-        config = load(arguments.config, os.environ, {})
-        configure()
+        config = load(arguments.config, os.environ, overrides)
+        configure(config.broker.log_level.upper())
         asyncio.run(serve(config, parent=parent if arguments.exit_with_parent else None, alone=alone))
     except Exception as error:  # the top level of the process: reported in one line, the traceback is logged
         return _report_failure(error)
@@ -227,7 +229,9 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(GARBAGE_OBJECTS)
-                helpers.append(tasks.create_task(_report_readiness(broker, server), name="readiness"))
+                helpers.append(
+                    tasks.create_task(_report_readiness(broker, server, stopping), name="readiness")
+                )
                 helpers.append(tasks.create_task(_keep_history(broker), name="history"))
                 helpers.append(tasks.create_task(_feed_watchdog(), name="watchdog"))
                 if config.broker.advertise is not None:
@@ -407,13 +411,13 @@ def _routes(broker: Broker, metrics: BrokerMetrics, rollout: Rollout) -> Routes:
     }
 
 
-async def _report_readiness(broker: Broker, server: RpcServer) -> None:
-    """Keep the gRPC health service in line with /readyz, and log when readiness changes."""
+async def _report_readiness(broker: Broker, server: RpcServer, stopping: asyncio.Event) -> None:
+    """Keep the gRPC health service in line with /readyz, and log readiness changes until the stop."""
     was_ready = None
     while True:
         is_ready, how = broker.readiness()
         if is_ready != was_ready:
-            if was_ready is not None and broker.phase is Phase.RUNNING:
+            if was_ready is not None and not stopping.is_set():
                 level = logging.INFO if is_ready else logging.WARNING
                 event(_log, level, "ready_again" if is_ready else "not_ready", reason=how)
             was_ready = is_ready

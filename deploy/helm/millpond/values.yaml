@@ -34,6 +34,9 @@ clusterSecret: ""
 
 clusterDomain: cluster.local
 
+# For brokers and gateways: debug, info, warning or error. By default, brokers log from info, and gateways from warning.
+logLevel: ""
+
 broker:
   replicas: 3
   # How many of them hold the cluster's metadata: the first ones. Leave it as it was at the first start, also when the

@@ -575,3 +575,11 @@ def test_a_healthy_start_names_the_console_in_a_few_lines(tmp_path: Path) -> Non
             one.communicate(timeout=DEADLINE_SECONDS)
     assert any(line.startswith("ready: 3 brokers") for line in before)
     assert [line for line in before if " info " in line] == []
+
+
+def test_at_the_warning_level_a_start_and_a_normal_stop_log_nothing(tmp_path: Path) -> None:
+    with up(tmp_path, "--port", "0", "--log-level", "warning") as one:
+        with millpond.sync.connect(one.ready["bootstrap"]) as client:
+            client.admin.create_topic("orders", partitions=6)
+        assert one.end() == ["stopping", "stopped"]
+    assert (tmp_path / "err").read_text() == ""

@@ -64,6 +64,8 @@ NAME_SERVER: Final = Kind("ip:port")
 SWITCH: Final = Kind("true or false")
 NAMES: Final = Kind("a list of names")
 NETWORKS: Final = Kind('a list of networks, such as "10.0.0.0/8"')
+LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+LOG_LEVEL: Final = Kind("debug, info, warning or error")
 
 
 def _setting(kind: Kind, **default: Any) -> Any:
@@ -77,7 +79,7 @@ def _integer_setting(minimum: int, maximum: int, **default: Any) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerConfig:
-    """The broker's identity, data directory and client address."""
+    """The broker's identity, data directory, client address and log level."""
 
     id: int = _integer_setting(1, (1 << 31) - 1)
     """The broker ID, unique within the cluster. It cannot be changed once the data directory exists."""
@@ -97,6 +99,8 @@ class BrokerConfig:
     """The port for direct connections on the `listen` host. Busy client streams switch to it to bypass gRPC,
     which speeds up small messages. 0 picks a free port; -1 disables it. Clients that cannot reach it fall
     back to `listen`."""
+    log_level: str = _setting(LOG_LEVEL, default="info")
+    """The lowest level that the broker logs. `millpond broker --log-level` overrides it."""
 
     @property
     def direct_listen(self) -> str | None:
@@ -461,7 +465,7 @@ def _parse(key: str, value: object, where: str = "") -> object:
             return _parse_switch(value)
         if kind is NETWORKS:
             return _parse_networks(value)
-        return _parse_string(kind, value)
+        return _parse_log_level(value) if kind is LOG_LEVEL else _parse_string(kind, value)
     except ValueError as error:
         raise InvalidConfig(key=key, reason=f"{error}{where}") from None
 
@@ -528,6 +532,12 @@ def _parse_switch(value: object) -> bool:
     if not isinstance(value, bool):
         raise ValueError(f"{_quote_value(value)} is not true or false")  # noqa: TRY004 - _parse adds the key
     return value
+
+
+def _parse_log_level(value: object) -> str:
+    if not isinstance(value, str) or value.lower() not in LOG_LEVELS:
+        raise ValueError(f"{_quote_value(value)} is not {LOG_LEVEL.name}")
+    return value.lower()
 
 
 def _parse_networks(value: object) -> tuple[IPv4Network | IPv6Network, ...]:

@@ -3,7 +3,8 @@
     {"ts": "2026-11-21T05:38:12.123Z", "level": "info", "logger": "…", "event": "log_reopened", "log_end": 7}
 
 `event` is a constant name to search for; variable data are in separate fields. Messages of other packages
-have the same form, with their text as the event. Nothing is logged for each record.
+have the same form, with their text as the event. Every warning and error also has a `message` for people,
+from `log_messages.py`. Nothing is logged for each record.
 
 The broker's modules log with `event`.
 """
@@ -18,6 +19,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
 from millpond.wire.credentials import without_secrets
+from millpond_broker.observe.log_messages import MESSAGES
 
 VALUE_CHARACTERS_MAX: Final = 8_000
 """The limit for a text in a line. Tracebacks keep their end, which has the error; other texts keep their
@@ -31,7 +33,7 @@ _RESERVED: Final = frozenset(("ts", "level", "logger", "event", "trace"))
 """The keys that the formatter writes itself. A field with such a name gets `_` appended, except `trace`."""
 
 
-def configure(level: int = logging.INFO, stream: TextIO | None = None) -> None:
+def configure(level: int | str = logging.INFO, stream: TextIO | None = None) -> None:
     """Write all logs of this process, including Python warnings, to stderr or `stream`.
 
     Another call replaces the previous configuration.
@@ -49,8 +51,13 @@ def configure(level: int = logging.INFO, stream: TextIO | None = None) -> None:
 
 
 def event(logger: logging.Logger, level: int, name: str, /, **fields: object) -> None:
-    """Log the event `name`. Fields that are exceptions are shown with their traceback."""
+    """Log the event `name`. Fields that are exceptions are shown with their traceback.
+
+    A `message` field replaces the event's sentence in `MESSAGES`.
+    """
     if logger.isEnabledFor(level):
+        if name in MESSAGES:
+            fields = {"message": MESSAGES[name], **fields}
         logger.log(level, "%s", name, extra={_FIELDS: fields})
 
 
@@ -66,6 +73,8 @@ class JsonLines(logging.Formatter):
             "event": _shorten(record.getMessage()),
         }
         fields: dict[str, Any] = {}
+        if record.levelno >= logging.WARNING and not hasattr(record, _FIELDS):
+            fields["message"] = head["event"]  # not a named event, so this is already a sentence
         for name, value in getattr(record, _FIELDS, {}).items():
             fields[f"{name}_" if name in _RESERVED - {"trace"} else name] = _loggable_value(value)
         if record.exc_info and record.exc_info[1] is not None:
@@ -79,7 +88,8 @@ def _json_line(head: dict[str, str], fields: dict[str, Any]) -> str:
     except (ValueError, TypeError, RecursionError):  # NaN, a cycle, or an invalid key
         line = json.dumps(head | {name: _safe_str(value) for name, value in fields.items()})
     if len(line) > LINE_CHARACTERS_MAX:
-        line = json.dumps(head | {"fields_left_out": f"{len(line)} characters"})
+        kept = {"message": _safe_str(fields["message"])} if "message" in fields else {}
+        line = json.dumps(head | kept | {"fields_left_out": f"{len(line)} characters"})
     return without_secrets(line)
 
 

@@ -217,7 +217,7 @@ class StreamToFollower:
                 case PositionReported():
                     self._answer_report(message)
                 case _:
-                    event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
+                    event(_log, logging.WARNING, "follower_message_refused", type=type(message).__name__)
                     self._stream.close()
 
     def _take_acknowledgements(self, rows: Iterable[tuple[bytes, int, Acknowledgement]]) -> None:

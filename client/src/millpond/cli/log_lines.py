@@ -1,4 +1,4 @@
-"""Converts a JSON log line of a broker to readable text: time, level, event and facts."""
+"""Converts a JSON log line of a broker to readable text: time, level, event, message and facts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 
 LINE_CHARACTERS_MAX: Final = 500
 """The limit for a line on the screen. The file has the whole line."""
-_HEAD: Final = ("ts", "level", "logger", "event", "trace")
+_HEAD: Final = ("ts", "level", "logger", "event", "message", "trace")
 
 _COLOURS: Final = {"warning": "yellow", "error": "red", "critical": "red"}
 
@@ -29,6 +29,8 @@ def readable(line: bytes) -> tuple[str, str]:
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         return "", _printable_line(line.decode("utf-8", "replace"))
     facts = [f"{key}={_format_value(value)}" for key, value in logged.items() if key not in _HEAD]
+    if (message := str(logged.get("message", name))) != name:
+        name = f"{name}: {message}"
     if isinstance(trace := logged.get("trace"), str) and trace.strip():
         facts.append(f"trace={_format_value(trace.strip().splitlines()[-1])}")  # the last line has the error
     return level, _printable_line(" ".join((at[11:23], f"{level:<7}", name, *facts)))

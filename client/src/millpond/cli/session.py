@@ -346,6 +346,14 @@ def warn_on_stderr() -> None:
         logger.addHandler(_OneLineHandler(logging.WARNING))
 
 
+def log_on_stderr(level: str) -> None:
+    """Print log records from `level` on, each in one line. Libraries only add their warnings and errors."""
+    number = logging.getLevelNamesMapping()[level.upper()]
+    logging.getLogger().addHandler(_OneLineHandler(number))
+    for package in ("millpond", "millpond_gateway"):
+        logging.getLogger(package).setLevel(number)
+
+
 class _FallbackLogHandler(logging.Handler):
     """Prints the client's log records on standard error unless the root logger has a handler."""
 

@@ -39,7 +39,7 @@ spec:
     - name: broker
       image: {{ include "millpond.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
-      args: [broker{{ if .Values.broker.rack }}, --config, /run/millpond/rack/broker.toml{{ end }}]
+      args: [broker{{ if .Values.broker.rack }}, --config, /run/millpond/rack/broker.toml{{ end }}{{ with .Values.logLevel }}, --log-level={{ . }}{{ end }}]
       securityContext: {{- include "millpond.containerSecurity" . | nindent 8 }}
       {{- $env := include "millpond.brokerEnv" . | fromYamlArray }}
       {{- include "millpond.environment" (dict "env" $env "its" $its) | nindent 6 }}

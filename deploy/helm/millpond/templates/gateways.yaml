@@ -67,6 +67,9 @@ spec:
             - --{{ $protocol }}-certificate=/run/millpond/tls/tls.crt
             - --{{ $protocol }}-key=/run/millpond/tls/tls.key
             {{- end }}
+            {{- with $.Values.logLevel }}
+            - --log-level={{ . }}
+            {{- end }}
             {{- range $its.extraArgs }}
             - {{ quote . }}
             {{- end }}

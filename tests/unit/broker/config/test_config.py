@@ -21,6 +21,7 @@ data_dir = "/var/lib/millpond"
 rack = "b"
 listen = "127.0.0.1:0"
 advertise = "b7.example:17070"
+log_level = "warning"
 
 [cluster]
 peer_listen = "127.0.0.1:7071"
@@ -371,3 +372,17 @@ def test_settings_for_discovery_must_fit_together() -> None:
     assert refusal({"cluster.name_server": "127.0.0.1:53"}).key == "cluster.discovery"
     assert refusal({"cluster.voters": "1", "cluster.discovery": "b:1"}).key == "cluster.secret_file"
     assert refusal(DISCOVERING | {"cluster.peer_advertise": "b1:1"}).key == "cluster.voters"
+
+
+def test_the_log_level_comes_from_the_flag_or_else_the_environment() -> None:
+    environ = {"MILLPOND_BROKER__LOG_LEVEL": "DEBUG"}
+    assert load(None, {}, LEAST).broker.log_level == "info"
+    assert load(None, environ, LEAST).broker.log_level == "debug"
+    assert load(None, environ, {**LEAST, "broker.log_level": "error"}).broker.log_level == "error"
+
+
+@pytest.mark.parametrize("level", ["", "warn", "10"])
+def test_an_unknown_log_level_is_rejected(level: str) -> None:
+    with pytest.raises(InvalidConfig) as raised:
+        load(None, {"MILLPOND_BROKER__LOG_LEVEL": level}, LEAST)
+    assert raised.value.key == "broker.log_level"

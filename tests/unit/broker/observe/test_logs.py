@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from millpond_broker.observe import logs
+from millpond_broker.observe.log_messages import MESSAGES
 from millpond_broker.observe.logs import JsonLines, configure, event
 
 log = logging.getLogger("millpond.test")
@@ -62,15 +63,27 @@ def test_an_event_is_one_object_with_its_fields(stream: io.StringIO) -> None:
         "level": "warning",
         "logger": "millpond.test",
         "event": "log_reopened",
+        "message": MESSAGES["log_reopened"],
         "log_end": 7,
         "path": "/x",
     }
+
+
+def test_an_explicit_message_replaces_that_of_the_table(stream: io.StringIO) -> None:
+    event(log, logging.WARNING, "log_reopened", message="Its own.")
+    assert the_line(stream)["message"] == "Its own."
+
+
+def test_a_line_that_is_too_long_keeps_its_message(stream: io.StringIO) -> None:
+    event(log, logging.WARNING, "log_reopened", values=list(range(100_000)))
+    assert the_line(stream)["message"] == MESSAGES["log_reopened"]
 
 
 def test_log_records_of_libraries_have_the_same_format(stream: io.StringIO) -> None:
     logging.getLogger("grpc._channel").error("lost %d of %s\n", 3, "five")
     line = the_line(stream)
     assert (line["logger"], line["event"]) == ("grpc._channel", "lost 3 of five\n")
+    assert line["message"] == line["event"]
 
 
 def test_an_exception_is_shown_with_its_traceback(stream: io.StringIO) -> None:

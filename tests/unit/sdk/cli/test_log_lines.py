@@ -21,6 +21,11 @@ def test_time_level_event_and_facts_are_one_line() -> None:
     assert text[13:] == 'info    cut topic=orders end=7 why="a b" all=[1,2] none=null'
 
 
+def test_a_message_follows_its_event_unless_it_repeats_it() -> None:
+    assert readable(line(end=7, message="A log was cut."))[1].endswith(" cut: A log was cut. end=7")
+    assert readable(line(message="cut"))[1].endswith("info    cut")
+
+
 def test_a_logged_traceback_is_shown_as_its_last_line() -> None:
     text = readable(line(level="error", trace="Traceback:\n  File x\nValueError: no"))[1]
     assert text.endswith('cut trace="ValueError: no"')

@@ -69,6 +69,8 @@ class SupervisorOptions:
     """Whether an existing cluster with fewer than `brokers` gets further ones."""
     replace: int | None = None
     """A broker that starts without its lost data, and copies them from the others."""
+    log_level: str | None = None
+    """The brokers' `broker.log_level`, if it is not the default."""
 
     def examine(self) -> ClusterRecord:
         """Return the cluster that the directory is to have. Raises as `examine_directory`."""
@@ -204,6 +206,8 @@ class Supervisor:
         addresses = self._choose_free_addresses()
         self._save_addresses(addresses)
         config: dict[str, Any] = {"limits.stop_timeout_ms": STOP_TIMEOUT_MS}
+        if self._options.log_level is not None:
+            config["broker.log_level"] = self._options.log_level
         if self._is_secure:
             config |= {**set_up_tls(self._directory), "security.required": True}
         write_configs(self._directory, len(addresses), config, self._record.founders, addresses=addresses)

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from millpond.cli.app import Command
+from millpond.cli.texts import LEVELS
 from millpond.wire._loading import loading
 
 
@@ -18,13 +19,18 @@ from millpond.wire._loading import loading
     "--config", metavar="FILE", type=click.Path(path_type=Path), help="The configuration file (TOML)."
 )
 @click.option(
+    "--log-level",
+    type=click.Choice(LEVELS, case_sensitive=False),
+    help="The lowest level to log.  [default: the broker.log_level setting, or info]",
+)
+@click.option(
     "--alone", is_flag=True, help="Recover as a single broker, after the other voters are permanently lost."
 )
 @click.option(
     "--lose-records", is_flag=True, help="With --alone: continue even if records are known to be missing."
 )
 @click.option("--dry-run", is_flag=True, help="With --alone: only report what may be missing.")
-def command(config: Path | None, **flags: bool) -> int:
+def command(config: Path | None, log_level: str | None, **flags: bool) -> int:
     """Run one broker in the foreground, until Ctrl-C or SIGTERM stops it cleanly.
 
     When the broker is ready, it prints its addresses to standard output as one line of JSON. Logs go to
@@ -45,4 +51,6 @@ def command(config: Path | None, **flags: bool) -> int:
         from millpond_broker.app import main  # noqa: PLC0415 - the server, for this command only
 
     words = ["--" + name.replace("_", "-") for name, is_set in flags.items() if is_set]
+    if log_level is not None:
+        words += ["--log-level", log_level]
     return main(words if config is None else ["--config", str(config), *words])

@@ -13,7 +13,8 @@ from millpond.cli import EXTRAS, is_missing
 from millpond.cli.app import Command
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.output import object_text
-from millpond.cli.session import CommonOptions, common_with, warn_on_stderr
+from millpond.cli.session import CommonOptions, common_with, log_on_stderr
+from millpond.cli.texts import LEVELS
 from millpond.wire._loading import loading
 
 HTTP: Final = "127.0.0.1:7075"
@@ -160,6 +161,13 @@ DELIVERY_SECONDS: Final = 5.0
     show_default=True,
     help="Maximum concurrent HTTP reads and event streams per credential. Each buffers 1 MiB.",
 )
+@click.option(
+    "--log-level",
+    type=click.Choice(LEVELS, case_sensitive=False),
+    default="warning",
+    envvar="MILLPOND_GATEWAY_LOG_LEVEL",
+    help="The lowest level to log.  [default: $MILLPOND_GATEWAY_LOG_LEVEL, or warning]",
+)
 @click.option("--exit-with-parent", is_flag=True, hidden=True, help="Stop when standard input is closed.")
 @common_with("How many seconds to retry before rejecting a message with status 503.  [default: 5]")
 def command(
@@ -207,7 +215,7 @@ def command(
     _load_gateways(has_mqtt=mqtt is not None, has_kafka=kafka is not None)
     from millpond_gateway.process import Kafka, Mqtt, run  # noqa: PLC0415 - needs the extra, for this command only
 
-    warn_on_stderr()
+    log_on_stderr(options["log_level"])
 
     def ready(addresses: Mapping[str, str]) -> None:
         _systemd.notify(_systemd.READY)

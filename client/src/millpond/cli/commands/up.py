@@ -30,6 +30,7 @@ from millpond.cli.app import Command
 from millpond.cli.interrupts import Interrupts
 from millpond.cli.output import FORMATS, counted, object_text
 from millpond.cli.screen import STDERR, STDOUT, Screen, shows_colours
+from millpond.cli.texts import LEVELS
 from millpond.wire.errors import InternalError, OperationTimeout
 
 PORT: Final = 7070
@@ -96,6 +97,13 @@ class _NonEmptyPath(click.Path):
 @click.option(
     "--restart/--no-restart", default=True, help="Restart brokers that exit unexpectedly.  [default: yes]"
 )
+@click.option(
+    "--log-level",
+    type=click.Choice(LEVELS, case_sensitive=False),
+    envvar="MILLPOND_BROKER__LOG_LEVEL",
+    help="The lowest level that the brokers and the gateway log. Add --verbose to see the brokers' info and"
+    " debug lines.  [default: info for brokers, warning for the gateway]",
+)
 @click.option("-v", "--verbose", is_flag=True, help="Show full broker logs, not just warnings and errors.")
 @click.option(
     "-o",
@@ -117,6 +125,7 @@ def command(
     ephemeral: bool,
     restart: bool,
     secure: bool | None,
+    log_level: str | None,
     verbose: bool,
 ) -> int:
     """Run a local cluster in the foreground.
@@ -162,6 +171,7 @@ def command(
         secure=secure,
         grow=grow,
         replace=lost,
+        log_level=log_level,
     )
     with (
         Interrupts() as interrupts,
@@ -191,6 +201,7 @@ class _UpCommand:
         """
         self._output = output
         self._port = options.port
+        self._log_level = options.log_level
         self._supervisor = Supervisor(options, self._on_event)
         self._screen = Screen(colours=shows_colours(STDERR), is_verbose=verbose or output != "table")
         self._task: asyncio.Task[int] | None = None
@@ -244,6 +255,8 @@ class _UpCommand:
             # to another cluster.
             encryption = {"MILLPOND_TLS": "0"} if ca is None else {"MILLPOND_CA": ca}
             environment = {**encryption, "MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": ""}
+            if self._log_level is not None:
+                environment["MILLPOND_GATEWAY_LOG_LEVEL"] = self._log_level
             keeping = supervise_gateway(
                 (f"--http={address}", *self._other_protocol_options()),
                 bootstrap,
