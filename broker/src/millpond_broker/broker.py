@@ -572,6 +572,7 @@ class Broker:
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
             self.health_monitor.check_clock_skew(self._clock, is_serving=is_serving)
             self._clock.note_uptime(is_serving=is_serving)
+            self.metrics.client_load.sample(self._clock.monotonic())
             await next_tick(POLL_SECONDS)
 
     async def _drain(self) -> None:
@@ -847,6 +848,7 @@ class Broker:
         yield "unanswered_bytes_max", {}, self.options.produce.total_bytes_max
         yield from self.health_monitor.gauges()
         yield from self._clients.gauges()
+        yield from self.metrics.client_load.gauges()
         yield from self.identity.gauges()
         yield from self.access.gauges()
         if self.access.is_required and self.phase is Phase.RUNNING:

@@ -176,6 +176,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "AccessService/CheckLogins": lambda _: access_pb2.CheckLoginsRequest(),
     "ActivityService/Measure": lambda _: activity_pb2.MeasureRequest(with_topics=True, with_queues=True),
     "ActivityService/ReadHistory": lambda _: activity_pb2.ReadHistoryRequest(),
+    "ActivityService/MeasureLoad": lambda _: activity_pb2.MeasureLoadRequest(),
     "EventService/ListEvents": lambda _: events_pb2.ListEventsRequest(partitions_max=100),
     "GroupService/Join": lambda _: groups_pb2.MemberRequest(
         request_id=1, join=groups_pb2.JoinGroup(group="acme.readers", member_id="m", topics=[TOPIC])

@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
+from millpond_broker.observe.load import ClientTraffic
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +33,8 @@ class RequestContext:
     """The W3C trace context of the caller."""
     method: str = ""
     """The called method, as `AdminService/CreateTopic`."""
+    traffic: ClientTraffic = field(default_factory=ClientTraffic, compare=False)
+    """Counts the traffic of all calls with this client ID."""
 
 
 _ANONYMOUS_CONTEXT: Final = RequestContext()

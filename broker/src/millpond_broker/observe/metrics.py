@@ -24,6 +24,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
+from millpond_broker.observe.load import ClientLoad, ProcessLoad
 from millpond_broker.observe.recent_batches import RecentBatches
 from millpond_broker.observe.refusals import Refusals
 
@@ -109,6 +110,7 @@ class BrokerMetrics:
         "batches_out",
         "bytes_in",
         "bytes_out",
+        "client_load",
         "direct_streams",
         "duplicates",
         "fetch_read_seconds",
@@ -116,6 +118,7 @@ class BrokerMetrics:
         "gauges",
         "loop_lag_last_seconds",
         "loop_lag_seconds",
+        "process_load",
         "produce_seconds",
         "produce_streams",
         "reassignment_seconds",
@@ -155,6 +158,8 @@ class BrokerMetrics:
         """Computes the metrics that are not counted here. `app` sets it to `Broker.gauges`."""
         self.topics: dict[str, Traffic] = {}
         self.recent: Final = RecentBatches()
+        self.process_load: Final = ProcessLoad()
+        self.client_load: Final = ClientLoad()
 
     def appended(self, topic: str, records: int, size_bytes: int) -> None:
         """Count a producer's batch that was appended."""
@@ -228,6 +233,10 @@ _LOOKED_UP: Final = {
     "unanswered_bytes": "Bytes of batches that were received but not acknowledged yet",
     "unanswered_bytes_max": "Limit of unanswered_bytes: limits.produce_bytes_max",
     "clients": "Clients connected to this broker, by client_id",
+    "client_requests_total": "Calls and stream messages received, by client_id",
+    "client_batches_in_total": "Batches received, including table writes and job commands, by client_id",
+    "client_bytes_in_total": "Bytes of the requests received, by client_id",
+    "client_bytes_out_total": "Bytes of the records and values that were read, by client_id",
     "jwt_signatures_checked_total": "Checks of the signature of a token from an identity provider",
     "callers_refused_total": "Calls refused because the caller did not show who it is",
     "access_refused_total": "Requests, or topics in them, that callers had no right to",

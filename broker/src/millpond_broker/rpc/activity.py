@@ -43,7 +43,22 @@ class ActivityService:
         return {
             "Measure": unary(pb.MeasureRequest, self._measure),
             "ReadHistory": unary(pb.ReadHistoryRequest, self._read_history),
+            "MeasureLoad": unary(pb.MeasureLoadRequest, self._measure_load),
         }
+
+    async def _measure_load(self, _request: pb.MeasureLoadRequest) -> pb.MeasureLoadResponse:
+        process = self._broker.metrics.process_load
+        response = pb.MeasureLoadResponse(
+            cpu=process.cpu_share,
+            loop_lag_seconds=process.lag_seconds,
+            overloaded=process.is_overloaded,
+            clients_hidden=not sees_cluster(),
+        )
+        if not response.clients_hidden:
+            response.seconds, clients = self._broker.metrics.client_load.recent()
+            for client_id, counts in clients.items():
+                response.clients.add(client_id=client_id, **counts)
+        return response
 
     async def _measure(self, request: pb.MeasureRequest) -> pb.MeasureResponse:
         response = pb.MeasureResponse(

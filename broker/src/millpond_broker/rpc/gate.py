@@ -28,7 +28,7 @@ from millpond_broker.access.authorizer import (
     permission_for_name,
     permission_for_topic,
 )
-from millpond_broker.access.context import RequestContext
+from millpond_broker.access.context import RequestContext, current
 from millpond_broker.access.quotas import Meter
 from millpond_broker.core.access.disclosure import Content, rights_to_see
 from millpond_broker.core.access.principal import Principal
@@ -293,10 +293,12 @@ def read_wait_seconds() -> float:
 
 
 def has_read(parts: Iterable[Any], size_of: Callable[[Any], int] = lambda part: len(part.batches)) -> None:
-    """Charge the batches of these parts to the caller's read quota."""
+    """Charge the batches of these parts to the caller's traffic and read quota."""
+    size_bytes = sum(map(size_of, parts))
+    current().traffic.bytes_out += size_bytes
     quota = meter()
     if quota is not None:
-        quota.take(READ_RATE, sum(map(size_of, parts)))
+        quota.take(READ_RATE, size_bytes)
 
 
 def reading_paced() -> Callable[[], float] | None:

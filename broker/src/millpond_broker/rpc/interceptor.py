@@ -85,15 +85,21 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
         if roles:
             principal = replace(principal, roles=roles)
         _scheme, _, address = unquote(peer).partition(":")
-        request_context = RequestContext(
-            principal=principal,
-            client_id=without_secrets(client_id)[:CLIENT_ID_CHARACTERS_MAX],
-            address=address,
-            tenant=tenant,
-            trace_parent=trace_parent,
-            method=method,
-        )
-        with use_context(request_context), use_gate(_new_gate(broker, request_context)), ExitStack() as stack:
+        client_id = without_secrets(client_id)[:CLIENT_ID_CHARACTERS_MAX]
+        with ExitStack() as stack:
+            request_context = RequestContext(
+                principal=principal,
+                client_id=client_id,
+                address=address,
+                tenant=tenant,
+                trace_parent=trace_parent,
+                method=method,
+                traffic=stack.enter_context(broker.metrics.client_load.call(client_id)),
+            )
+            if isinstance(request, bytes):
+                request_context.traffic.bytes_in += len(request)
+            stack.enter_context(use_context(request_context))
+            stack.enter_context(use_gate(_new_gate(broker, request_context)))
             mirror = call_metadata.get(MIRROR_HEADER)
             try:
                 stack.enter_context(within_role(broker, method, None if mirror is None else _text(mirror)))

@@ -20,6 +20,7 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.keys import MESSAGE_CALLS_MAX, ROUND_WRITES_MAX, ROUNDS_MAX, KeyResult, KeyWrite
 from millpond.wire.needs import need_of
+from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import Operation
 from millpond_broker.core.keys.writes import Round
@@ -69,6 +70,7 @@ def _take(
 ) -> float | None:
     """Serve a request. Return for how long the caller's quotas hold back the next one."""
     _check_limits(request)
+    current().traffic.batches_in += len(request.writes) + len(request.commands)
     session.cancel(request.cancel)
     if request.ping:
         session.ping()
@@ -221,12 +223,15 @@ def _decode_write(write: pb.KeyWrite) -> KeyWrite:
 
 
 def _responses(session: KeySession, call_gate: Gate | None) -> Messages:
+    traffic = current().traffic
     while True:
         if session.has_response:
             results = session.take()
             meter = None if call_gate is None else call_gate.caller.meter
+            size_bytes = sum(len(result.value) for result in results)
+            traffic.bytes_out += size_bytes
             if meter is not None:
-                meter.take(READ_RATE, sum(len(result.value) for result in results))
+                meter.take(READ_RATE, size_bytes)
             yield _encode_response(results)
         if session.has_response:
             session.wake()  # values take time to read, so others get a turn between two responses

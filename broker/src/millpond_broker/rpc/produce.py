@@ -16,6 +16,7 @@ from millpond.v1 import produce_pb2
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.needs import need_of
+from millpond_broker.access.context import current
 from millpond_broker.access.quotas import Meter
 from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
@@ -57,6 +58,7 @@ class ProduceService:
             session.admit = topics_admitted()
             session.checks = self._broker.record_checks()
             call_gate = gate()
+            traffic = current().traffic
 
             def take(request: produce_pb2.ProduceRequest) -> float | None:
                 """Offer the batches of a request. Return how long to wait before the next one is read."""
@@ -81,6 +83,7 @@ class ProduceService:
                     follows = item.follows if item.HasField("follows") else None
                     fields = (item.id, item.topic_id, item.partition, item.batch, first_epoch, follows, need)
                     batches.append(tuple.__new__(Batch, fields))
+                traffic.batches_in += len(batches)
                 session.offer(batches, acks)
                 if is_answered or meter is None:
                     return None

@@ -160,6 +160,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         ),
         "ActivityService/Measure": _served(MethodRights(note=_FILTERED_NOTE)),
         "ActivityService/ReadHistory": _served(MethodRights(note=_FILTERED_NOTE)),
+        "ActivityService/MeasureLoad": _served(MethodRights(note="to see the clients: view the cluster")),
         "EventService/ListEvents": _served(MethodRights(note=_FILTERED_NOTE)),
         "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
         "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),

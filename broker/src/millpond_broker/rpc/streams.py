@@ -37,6 +37,7 @@ from millpond._streams.notices import (
 )
 from millpond._streams.pieces import Pieces
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome
+from millpond_broker.access.context import current
 from millpond_broker.access.identity import open_call
 from millpond_broker.platforms import room_for_files
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Context, M, parse, unexpected
@@ -104,6 +105,7 @@ class Stream(Generic[M]):
         self._session = session
         self._request = request
         self._take = take
+        self._traffic = current().traffic
         self._direct = direct
         self._bytes_max = bytes_max
         self._writer = MessageWriter(responses)
@@ -217,9 +219,14 @@ class Stream(Generic[M]):
                 request = self._request_in(data)
                 if request is not None:
                     self._count_message(request)
-                    self._pause_seconds = self._take(parse(self._request, request, self._bytes_max))
+                    self._take_request(request)
         except Exception as error:  # the top level of a task: passed to the responses, which end the stream
             self._fail(error)
+
+    def _take_request(self, request: bytes | memoryview) -> None:
+        self._traffic.requests += 1
+        self._traffic.bytes_in += len(request)
+        self._pause_seconds = self._take(parse(self._request, request, self._bytes_max))
 
     def _fail(self, error: Exception) -> None:
         if isinstance(error, MillpondError):
@@ -320,7 +327,7 @@ class Stream(Generic[M]):
             if is_notice and bytes(frame) in (PROBE, FAST, RECEIVING):
                 self._writer.tell(ALIVE)
                 return
-            self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))
+            self._take_request(frame)
             if self._pause_seconds or not self._session.has_room():
                 self._socket.pause()
                 self._pause()

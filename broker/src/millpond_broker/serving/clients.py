@@ -13,14 +13,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from millpond_broker.observe.load import NAMED_MAX, OTHERS
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 
 _log: Final = logging.getLogger(__name__)
-
-NAMED_MAX: Final = 100
-"""How many client ids the metrics name; the rest are counted together, since programs may generate ids."""
-OTHERS: Final = "(others)"
 
 
 class Clients:
@@ -45,7 +42,7 @@ class Clients:
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the number of connected clients by client id."""
-        named = self._connected.most_common(NAMED_MAX)
+        named = [each for each in self._connected.most_common(NAMED_MAX) if each[0] != OTHERS]
         for client_id, count in named:
             yield "clients", {"client_id": client_id}, count
         yield "clients", {"client_id": OTHERS}, self._connected.total() - sum(count for _, count in named)

@@ -32,6 +32,7 @@ from millpond.admin.demand import DemandAdmin
 from millpond.admin.events import EventAdmin
 from millpond.admin.groups import GroupAdmin
 from millpond.admin.issuers import IssuerAdmin
+from millpond.admin.load import LoadAdmin
 from millpond.admin.queue_contents import QueueContents
 from millpond.admin.queues import QueueAdmin
 from millpond.admin.rebalance import RebalanceAdmin
@@ -188,6 +189,7 @@ class Admin(
     ActivityAdmin,
     DemandAdmin,
     EventAdmin,
+    LoadAdmin,
     GroupAdmin,
     ScanAdmin,
     QueueReruns,

@@ -56,6 +56,7 @@ class Admin:
     measure = _as_blocking(asyncio_admin.Admin.measure)
     measure_demand = _as_blocking(asyncio_admin.Admin.measure_demand)
     events = _as_blocking(asyncio_admin.Admin.events)
+    load = _as_blocking(asyncio_admin.Admin.load)
     history = _as_blocking(asyncio_admin.Admin.history)
     scan_records = _as_blocking(asyncio_admin.Admin.scan_records)
     scan_queue = _as_blocking(asyncio_admin.Admin.scan_queue)

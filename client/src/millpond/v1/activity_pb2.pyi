@@ -229,3 +229,37 @@ class Series(_message.Message):
     VALUES_FIELD_NUMBER: _ClassVar[int]
     values: _containers.RepeatedScalarFieldContainer[float]
     def __init__(self, values: _Optional[_Iterable[float]] = ...) -> None: ...
+
+class MeasureLoadRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class MeasureLoadResponse(_message.Message):
+    __slots__ = ("cpu", "loop_lag_seconds", "overloaded", "clients", "seconds", "clients_hidden")
+    CPU_FIELD_NUMBER: _ClassVar[int]
+    LOOP_LAG_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    OVERLOADED_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_HIDDEN_FIELD_NUMBER: _ClassVar[int]
+    cpu: float
+    loop_lag_seconds: float
+    overloaded: bool
+    clients: _containers.RepeatedCompositeFieldContainer[ClientTraffic]
+    seconds: float
+    clients_hidden: bool
+    def __init__(self, cpu: _Optional[float] = ..., loop_lag_seconds: _Optional[float] = ..., overloaded: bool = ..., clients: _Optional[_Iterable[_Union[ClientTraffic, _Mapping]]] = ..., seconds: _Optional[float] = ..., clients_hidden: bool = ...) -> None: ...
+
+class ClientTraffic(_message.Message):
+    __slots__ = ("client_id", "requests", "batches_in", "bytes_in", "bytes_out")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_IN_FIELD_NUMBER: _ClassVar[int]
+    BYTES_IN_FIELD_NUMBER: _ClassVar[int]
+    BYTES_OUT_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    requests: int
+    batches_in: int
+    bytes_in: int
+    bytes_out: int
+    def __init__(self, client_id: _Optional[str] = ..., requests: _Optional[int] = ..., batches_in: _Optional[int] = ..., bytes_in: _Optional[int] = ..., bytes_out: _Optional[int] = ...) -> None: ...

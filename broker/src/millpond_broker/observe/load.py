@@ -1,0 +1,156 @@
+"""Measures how busy a broker is, and which clients keep it busy.
+
+`observe/loop_lag.py` feeds `ProcessLoad`. Each call counts into the `ClientTraffic` of its client ID, and
+`broker.py` calls `ClientLoad.sample` once a second.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from heapq import nlargest
+from typing import Final
+
+RECENT_SAMPLES: Final = 5
+"""How many samples, one a second, the reported CPU, lag and rates cover."""
+OVERLOAD_SAMPLES: Final = 15
+OVERLOAD_LAG_SECONDS: Final = 0.1
+"""Overload begins when two thirds of the last OVERLOAD_SAMPLES lags reach this, and ends when at most one
+third do. A pause of any length is a single sample."""
+NAMED_MAX: Final = 100
+"""How many client IDs are reported by name. The rest are counted together, since programs may generate IDs."""
+OTHERS: Final = "(others)"
+BYTES_PER_BATCH: Final = 32 << 10
+"""When clients are ranked, this many bytes weigh as much as one batch or request."""
+
+
+class ProcessLoad:
+    """The recent CPU use and event loop lag of this process."""
+
+    def __init__(self) -> None:
+        self._lags: deque[float] = deque(maxlen=OVERLOAD_SAMPLES)
+        self._cpu_shares: deque[float] = deque(maxlen=RECENT_SAMPLES)
+        self.is_overloaded = False
+
+    def sample(self, lag_seconds: float, cpu_share: float) -> None:
+        """Record one measurement. `cpu_share` is 1 for a fully used core."""
+        self._lags.append(lag_seconds)
+        self._cpu_shares.append(cpu_share)
+        late = sum(lag >= OVERLOAD_LAG_SECONDS for lag in self._lags)
+        if 3 * late >= 2 * OVERLOAD_SAMPLES:
+            self.is_overloaded = True
+        elif 3 * late <= OVERLOAD_SAMPLES:
+            self.is_overloaded = False
+
+    @property
+    def cpu_share(self) -> float:
+        """The recent mean CPU use, as a share of one core."""
+        return sum(self._cpu_shares) / max(1, len(self._cpu_shares))
+
+    @property
+    def lag_seconds(self) -> float:
+        """The recent median lag."""
+        lags = sorted(list(self._lags)[-RECENT_SAMPLES:])
+        return lags[len(lags) // 2] if lags else 0.0
+
+    def describe_overload(self) -> str:
+        """Return the reason for the health problem, or an empty string if there is no overload."""
+        if not self.is_overloaded:
+            return ""
+        return f"event loop lag is {1000 * self.lag_seconds:,.0f} ms, at {self.cpu_share:.0%} CPU"
+
+
+@dataclass(slots=True)
+class ClientTraffic:
+    """What the calls of one client ID have sent and read since the last sample."""
+
+    requests: int = 0
+    batches_in: int = 0
+    bytes_in: int = 0
+    bytes_out: int = 0
+    open_calls: int = 0
+
+    def take(self) -> Counter[str]:
+        """Return the counts by name, and reset them."""
+        counts = Counter(
+            requests=self.requests,
+            batches_in=self.batches_in,
+            bytes_in=self.bytes_in,
+            bytes_out=self.bytes_out,
+        )
+        self.requests = self.batches_in = self.bytes_in = self.bytes_out = 0
+        return counts
+
+
+class ClientLoad:
+    """The traffic of the busiest client IDs. Used only on the event loop's thread."""
+
+    def __init__(self) -> None:
+        # Bounded by the broker's limit of streams, plus the calls that ended since the last sample.
+        self._counting: dict[str, ClientTraffic] = {}
+        # The duration of each recent sample, and its counts for at most NAMED_MAX client IDs and OTHERS.
+        self._recent: deque[tuple[float, dict[str, Counter[str]]]] = deque(maxlen=RECENT_SAMPLES)
+        self._sampled_at: float | None = None
+        # The counters of the metrics. The ID that has been out of the busiest for longest comes first.
+        self._totals: dict[str, Counter[str]] = {}
+        self._others_total = ClientTraffic().take()
+
+    @contextmanager
+    def call(self, client_id: str) -> Iterator[ClientTraffic]:
+        """Count a call as one request, and yield the object that counts its further traffic."""
+        traffic = self._counting.get(client_id) or self._counting.setdefault(client_id, ClientTraffic())
+        traffic.requests += 1
+        traffic.open_calls += 1
+        try:
+            yield traffic
+        finally:
+            traffic.open_calls -= 1
+
+    def sample(self, now: float) -> None:
+        """Move the traffic since the last sample into the rates and totals. `now` is in seconds."""
+        before, self._sampled_at = self._sampled_at, now
+        if before is None or now <= before:
+            return
+        counts = {key: each.take() for key, each in self._counting.items() if each.requests or each.bytes_out}
+        self._counting = {key: each for key, each in self._counting.items() if each.open_calls}
+        counts = _busiest(counts)
+        self._recent.append((now - before, counts))
+        for client_id, added in reversed(counts.items()):
+            if client_id == OTHERS:
+                self._others_total.update(added)
+            else:
+                total = self._totals[client_id] = self._totals.pop(client_id, Counter())
+                total.update(added)
+        for client_id in list(self._totals)[:-NAMED_MAX]:
+            del self._totals[client_id]
+
+    def recent(self) -> tuple[float, dict[str, Counter[str]]]:
+        """Return how many seconds the recent samples cover, and their counts by client ID, busiest first."""
+        sums: dict[str, Counter[str]] = {}
+        for _, counts in self._recent:
+            for client_id, added in counts.items():
+                sums.setdefault(client_id, Counter()).update(added)
+        return sum(seconds for seconds, _ in self._recent), _busiest(sums)
+
+    def gauges(self) -> Iterator[tuple[str, Mapping[str, str], float]]:
+        """Yield the counters of the metrics."""
+        for client_id, total in (*self._totals.items(), (OTHERS, self._others_total)):
+            labels = {"client_id": client_id}
+            for name, count in total.items():
+                yield f"client_{name}_total", labels, count
+
+
+def _busiest(counts: dict[str, Counter[str]]) -> dict[str, Counter[str]]:
+    """Return the NAMED_MAX busiest client IDs in order, and then the sum of the rest as OTHERS."""
+
+    def weight(client_id: str) -> float:
+        its = counts[client_id]
+        return its["requests"] + its["batches_in"] + (its["bytes_in"] + its["bytes_out"]) / BYTES_PER_BATCH
+
+    named = nlargest(NAMED_MAX, (key for key in counts if key != OTHERS), key=weight)
+    busiest = {client_id: counts[client_id] for client_id in named}
+    for client_id in counts.keys() - busiest.keys():
+        busiest.setdefault(OTHERS, Counter()).update(counts[client_id])
+    return busiest

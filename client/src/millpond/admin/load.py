@@ -1,0 +1,89 @@
+"""The method of `client.admin` that shows how busy the brokers are, and which clients keep them busy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from millpond._transport.admin.load import measure_load
+from millpond._transport.connection import Connection
+from millpond.v1 import activity_pb2 as pb
+from millpond.wire.as_dict import AsDict
+from millpond.wire.durations import Duration
+
+__all__ = ["BrokerLoad", "ClientLoad", "ClusterLoad", "LoadAdmin"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientLoad(AsDict):
+    """The traffic between one broker and all clients with the same client ID."""
+
+    client_id: str
+    """Chosen by the client, so escape it before display. `(others)` sums the IDs beyond the 100 busiest."""
+    requests_per_second: float
+    batches_per_second: float
+    """Batches produced, including table writes and job commands."""
+    bytes_in_per_second: float
+    """The size of the requests."""
+    bytes_out_per_second: float
+    """The size of the records and values that were read."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BrokerLoad(AsDict):
+    """The load of one broker over the last five seconds."""
+
+    id: int
+    cpu: float
+    """CPU use as a share of one core. Disk and network threads can take it above 1."""
+    loop_lag_seconds: float
+    """The median delay of the event loop, which every request waits for."""
+    overloaded: bool
+    """Whether the lag has been high for about ten seconds or more."""
+    clients: tuple[ClientLoad, ...] | None
+    """The active clients, busiest first. None if the caller may not view the cluster."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterLoad(AsDict):
+    """The load of the brokers that responded, ordered by ID."""
+
+    brokers: tuple[BrokerLoad, ...]
+    silent: Mapping[int, str]
+    """The other brokers, with the reason: they are down, slow, not ready, or too old to measure load."""
+
+
+class LoadAdmin:
+    """Measures the load of brokers."""
+
+    _connection: Connection
+
+    async def load(self, *, timeout: Duration = 0.5) -> ClusterLoad:
+        """Return each broker's CPU use, event loop lag and busiest clients. It is cheap enough to poll.
+
+        Args:
+            timeout: Seconds to wait for the brokers, which are all asked at once. Those that do not respond
+                in time are listed in `silent`. An overloaded broker can take several seconds.
+        """
+        responses, silent = await measure_load(self._connection, self._connection.deadline(timeout))
+        return ClusterLoad(brokers=tuple(_broker_load(*each) for each in responses.items()), silent=silent)
+
+
+def _broker_load(broker_id: int, response: pb.MeasureLoadResponse) -> BrokerLoad:
+    clients = tuple(
+        ClientLoad(
+            client_id=each.client_id,
+            requests_per_second=round(each.requests / response.seconds, 1),
+            batches_per_second=round(each.batches_in / response.seconds, 1),
+            bytes_in_per_second=round(each.bytes_in / response.seconds, 1),
+            bytes_out_per_second=round(each.bytes_out / response.seconds, 1),
+        )
+        for each in response.clients
+    )
+    return BrokerLoad(
+        id=broker_id,
+        cpu=round(response.cpu, 3),
+        loop_lag_seconds=round(response.loop_lag_seconds, 4),
+        overloaded=response.overloaded,
+        clients=None if response.clients_hidden else clients,
+    )
