@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
-from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Final
 
-from millpond._transport.admin.events import gaps, list_events
+from millpond._transport.admin.events import Query, list_events
 from millpond._transport.connection import Connection
 from millpond._transport.retry import is_transient
-from millpond.v1 import events_pb2 as pb
-from millpond.wire.as_dict import dict_of
-from millpond.wire.cluster_events import PartitionChange, describe
+from millpond.wire.cluster_events import ClusterEvent, PartitionChange
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRequest, MillpondError
 
@@ -21,33 +17,6 @@ __all__ = ["ClusterEvent", "EventAdmin", "PartitionChange"]
 
 _POLL_SECONDS: Final = 0.5
 _COUNT_MAX: Final = 2**32 - 1
-
-
-@dataclass(frozen=True, kw_only=True)
-class ClusterEvent:
-    """A change of one broker, or of several partitions for the same reason."""
-
-    index: int
-    """The position in the metadata log, which orders the events. Several events can share one."""
-    time: datetime | None
-    """When the first broker applied the change. None for a gap."""
-    kind: str
-    """Such as `broker_fenced`, `leader_elected` or `isr_shrunk`. A `gap` marks missing events."""
-    reason: str = ""
-    broker: int | None = None
-    """The broker that the event is about, such as the replica that left the ISR."""
-    partitions: tuple[PartitionChange, ...] = ()
-    partition_count: int = 0
-    """How many partitions changed, including those beyond `partitions_max`."""
-
-    @property
-    def message(self) -> str:
-        """A one-line description."""
-        return describe(self.kind, self.reason, self.broker, self.partitions, self.partition_count)
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return dict_of(self) | {"message": self.message}
 
 
 class EventAdmin:
@@ -79,8 +48,9 @@ class EventAdmin:
             ClusterUnavailable: No broker responded in time.
             UnsupportedFormat: The brokers are too old to keep events.
         """
-        request = _request(topic, limit, partitions_max)
-        events, _ = await self._events_after(0, request, timeout)
+        _check_counts(limit=limit, partitions_max=partitions_max)
+        query = Query(0, max(limit, 1), partitions_max, topic)
+        events, _ = await list_events(self._connection, query, self._connection.deadline(timeout))
         return events[max(0, len(events) - limit) :]
 
     async def follow_events(
@@ -93,62 +63,25 @@ class EventAdmin:
             limit: How many earlier events to yield first.
             partitions_max: The maximum number of partitions listed in one event.
         """
-        request = _request(topic, limit, partitions_max)
-        events, index = await self._events_after(0, request, None)
+        _check_counts(limit=limit, partitions_max=partitions_max)
+        query = Query(0, max(limit, 1), partitions_max, topic)
+        events, index = await list_events(self._connection, query, self._connection.deadline(None))
         events = events[max(0, len(events) - limit) :]
-        request.limit = 0
         while True:
             for event in events:
                 yield event
             await asyncio.sleep(_POLL_SECONDS)
             try:
-                events, index = await self._events_after(index, request, None)
+                query = query._replace(after_index=index, limit=0)
+                events, index = await list_events(self._connection, query, self._connection.deadline(None))
             except MillpondError as error:
                 self._connection.check()
                 if not is_transient(error):
                     raise
                 events = []
 
-    async def _events_after(
-        self, index: int, request: pb.ListEventsRequest, timeout: Duration | None
-    ) -> tuple[list[ClusterEvent], int]:
-        """Return the merged events after an index, and the last index that they cover."""
-        request.after_index = index
-        responses = await list_events(self._connection, request, self._connection.deadline(timeout))
-        chosen: dict[int, list[pb.ClusterEvent]] = {}
-        times: dict[int, int] = {}
-        for response in responses:
-            own: dict[int, list[pb.ClusterEvent]] = {}
-            for event in response.events:
-                own.setdefault(event.index, []).append(event)
-                times[event.index] = min(event.time_ms, times.get(event.index, event.time_ms))
-            chosen |= {key: found for key, found in own.items() if key not in chosen or found[0].decided_here}
-        events = [_event(each, times[key]) for key, found in chosen.items() for each in found]
-        events += [ClusterEvent(index=last, time=None, kind="gap") for last in gaps(responses, index)]
-        last_index = max((it.through for each in responses for it in each.covered), default=index)
-        return sorted(events, key=lambda event: event.index), max(index, last_index)
 
-
-def _request(topic: str | None, limit: int, partitions_max: int) -> pb.ListEventsRequest:
-    for name, count in ("limit", limit), ("partitions_max", partitions_max):
+def _check_counts(**counts: object) -> None:
+    for name, count in counts.items():
         if type(count) is not int or not 0 <= count <= _COUNT_MAX:
             raise InvalidRequest(reason=f"{name} must be a whole number of 0 or more, not {count!r}")
-    return pb.ListEventsRequest(topic=topic, limit=max(limit, 1), partitions_max=partitions_max)
-
-
-def _event(event: pb.ClusterEvent, time_ms: int) -> ClusterEvent:
-    return ClusterEvent(
-        index=event.index,
-        time=datetime.fromtimestamp(time_ms / 1000, UTC),
-        kind=event.kind,
-        reason=event.reason,
-        broker=event.broker or None,
-        partitions=tuple(map(_partition_change, event.partitions)),
-        partition_count=event.partition_count,
-    )
-
-
-def _partition_change(change: pb.PartitionChange) -> PartitionChange:
-    lists = change.old_isr, change.new_isr, change.old_replicas, change.new_replicas
-    leaders = change.old_leader or None, change.new_leader or None
-    return PartitionChange(change.topic, change.partition, *leaders, *map(tuple, lists))

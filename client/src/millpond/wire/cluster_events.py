@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from millpond.wire.as_dict import dict_of
 
 EXAMPLES_MAX: Final = 3
 """How many partitions a description names."""
@@ -67,6 +71,33 @@ class PartitionChange(NamedTuple):
     """The replicas before the event. For a move, the replicas that it starts from."""
     new_replicas: tuple[int, ...]
     """The replicas after the event. For a move, its target."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClusterEvent:
+    """A change of one broker, or of several partitions for the same reason."""
+
+    index: int
+    """The position in the metadata log, which orders the events. Several events can share one."""
+    time: datetime | None
+    """When the first broker applied the change. None for a gap."""
+    kind: str
+    """Such as `broker_fenced`, `leader_elected` or `isr_shrunk`. A `gap` marks missing events."""
+    reason: str = ""
+    broker: int | None = None
+    """The broker that the event is about, such as the replica that left the ISR."""
+    partitions: tuple[PartitionChange, ...] = ()
+    partition_count: int = 0
+    """How many partitions changed, including those beyond `partitions_max`."""
+
+    @property
+    def message(self) -> str:
+        """A one-line description."""
+        return describe(self.kind, self.reason, self.broker, self.partitions, self.partition_count)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return dict_of(self) | {"message": self.message}
 
 
 def describe(
