@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
-from millpond._core.models import is_model
+from millpond._core.models import is_model, union_members
 from millpond._core.serdes import SerdeContext
 from millpond._core.typed_json import Json
 from millpond._transport.admin.schemas import ask_now
@@ -374,6 +374,8 @@ def subject_owner(connection: Connection, topic: str) -> str:
 def _schema_of(schema: object, kind: Kind) -> Schema | None:
     if schema is None:
         return None
+    if union_members(schema):
+        raise TypeError(f"a schema is one class, not {schema}; put the union in a field of a Pydantic model")
     return Schema(text=schema if isinstance(schema, str) else json.dumps(schema), kind=kind)
 
 

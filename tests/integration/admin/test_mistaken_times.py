@@ -126,3 +126,12 @@ def test_another_unit_is_rejected_in_a_command_or_a_url():
     assert accepted(lambda text: time_of(text, datetime.now(UTC)), texts) == []
     assert accepted(lambda text: milliseconds_of(text, "at"), [*texts, *OTHER_UNITS]) == []
     assert time_of("20261121", datetime.now(UTC)).year == 2026
+
+
+def test_a_time_as_the_start_offset_of_a_group_is_rejected_and_skips_nothing(sync_client, filled):
+    for stop in "end", None:
+        options = {"group": filled, "start": 1_790_000_000, "stop": stop}
+        with pytest.raises(InvalidRequest), sync_client.consumer(filled, **options) as consumer:
+            consumer.poll(timeout=20)
+    with sync_client.consumer(filled, group=filled, stop="end") as consumer:
+        assert next(consumer).offset == 0

@@ -84,6 +84,23 @@ class Quoted:
         return self._plain.decode(data)
 
 
+class _OnlyQuoted:
+    """Deserializes only JSON, and explains why a plain key is invalid."""
+
+    def __init__(self, quoted: Json[Any]) -> None:
+        self._json = quoted
+
+    def decode(self, data: bytes, _ctx: object = None, /) -> Any:
+        try:
+            return self._json.decode(data)
+        except ValueError as error:
+            if data.startswith(b'"'):
+                raise
+            raise ValueError(
+                f"{error}; to read keys without quotes, open the table with millpond.Plain"
+            ) from None
+
+
 class _OnlyPlain:
     """Deserializes only the exact bytes that a `Plain` writes."""
 
@@ -116,5 +133,5 @@ def one_form(serializer: object, deserializer: object) -> Any:
     if are_known and isinstance(serializer, Plain) != isinstance(deserializer, Plain):
         raise TypeError("pass millpond.Plain as both key_serializer and key_deserializer, or as neither")
     if isinstance(deserializer, Quoted):
-        return deserializer._json  # noqa: SLF001 - of this module
+        return _OnlyQuoted(deserializer._json)  # noqa: SLF001 - of this module
     return _OnlyPlain(deserializer) if isinstance(deserializer, Plain) else deserializer

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Final, get_args, get_origin
 
 from msgspec import Raw, json
 
-from millpond._core.models import pydantic_config, underlying_type, union_members
+from millpond._core.models import is_pydantic, pydantic_config, underlying_type, union_members
 
 Load = Callable[[Any], Any]
 
@@ -185,8 +185,8 @@ def _default(field: Any) -> Any:
 
 
 def _may_be_omitted(kind: Any, name: str, hint: Any) -> bool:
-    """Whether Pydantic may write an instance without this field, or with the field under another name."""
-    if issubclass(kind, dict) or pydantic_config(kind).get("alias_generator"):
+    """Whether a record without this field may still be meant for Pydantic, which may omit or rename it."""
+    if issubclass(kind, dict) or pydantic_config(kind) or is_pydantic(kind):
         return True
     field = getattr(kind, "__dataclass_fields__", {}).get(name)
     options = (*getattr(hint, "__metadata__", ()), getattr(field, "default", None))

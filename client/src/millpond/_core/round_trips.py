@@ -73,10 +73,12 @@ def check_union_members(sent: Any, read: Any, rivals: Rivals, path: str) -> None
 def changes(sent: Any, read: Any, path: str) -> Iterator[str]:
     """Describe how a value changes. A conversion to the annotated type, as from a tuple, is no change."""
     sent_parts, read_parts = _parts_of(sent), _parts_of(read)
-    if not (sent_parts or read_parts):
+    if is_other_model(sent, read):
+        yield f"`{path}` is sent as {type(sent).__name__} and read as {type(read).__name__}"
+    elif not (sent_parts or read_parts):
         if type(read) is str and not isinstance(sent, str | Enum) and not is_string_like(sent):
             yield f"`{path}` is sent as {type(sent).__name__} and read as str"
-        elif _are_comparable(sent, read) and sent != read:
+        elif _are_comparable(sent, read) and sent != read and repr(sent) != repr(read):  # as with NaN
             yield f"`{path}` is changed again by a validator or `__post_init__`"
     elif isinstance(sent, list | tuple) and isinstance(read, list | tuple) and len(sent) != len(read):
         yield f"the length of `{path}` changes"
@@ -87,6 +89,13 @@ def changes(sent: Any, read: Any, path: str) -> Iterator[str]:
                 yield from changes(part, read_parts[name], f"{path}.{name}")
             elif name not in read_parts and type(sent) is not type(read) and is_model(type(read)):
                 yield f"`{path}.{name}` is dropped, since {type(read).__name__} has no such field"
+
+
+def is_other_model(sent: object, read: object) -> bool:
+    """Whether both are models, of classes that have neither the same name nor a subclass relation."""
+    is_related = isinstance(sent, type(read)) or isinstance(read, type(sent))
+    are_models = is_model(type(sent)) and is_model(type(read))
+    return are_models and not is_related and type(sent).__name__ != type(read).__name__
 
 
 def _are_comparable(sent: object, read: object) -> bool:

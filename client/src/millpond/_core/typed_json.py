@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args, overload
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
 from millpond._core.model_unions import Rivals, aliases_in, belongs_to_rival, given_fields, rivals_in
@@ -113,7 +113,7 @@ class Json(Generic[T]):
         from millpond._core.older_records import OlderRecords  # noqa: PLC0415 - it imports msgspec
 
         with suppress(TypeError, NameError):
-            return OlderRecords(self._annotation, _msgspec_loader) if self._needs_pydantic else None
+            return OlderRecords(self._annotation, _older_loader) if self._needs_pydantic else None
         return None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -240,12 +240,7 @@ class Json(Generic[T]):
         older, is_certain = self._read_older(data)
         if is_certain:
             return cast("T", older)
-        try:
-            value = self._load(data)
-        except ValueError:
-            if older is None:
-                raise
-            return older
+        value = self._load(data)
         if self._rivals and (path := self._dropped_field(data, value, self._belongs_to_rival)):
             raise ValueError(f"the only member of the union that fits has no such field - at `{path}`")
         if older is not None and not _are_equal(older, value):
@@ -333,6 +328,25 @@ def _msgspec_loader(annotation: Any) -> Callable[[bytes], Any]:
             seen.add(id(part))
             to_visit += msgspec.structs.astuple(part)
     return load
+
+
+def _older_loader(annotation: Any) -> Callable[[Any], Any]:
+    """Return the decoder for a part of an older record. Raises TypeError if msgspec cannot have written it.
+
+    Pydantic still applies its validators in `Annotated`, since other producers also omit optional fields.
+    """
+    load = _msgspec_loader(annotation)
+    parts = [annotation]
+    for part in parts:
+        parts += get_args(part)
+    options = (each for part in parts for each in getattr(part, "__metadata__", ()))
+    has_validators = any(
+        type(each).__module__.startswith(("pydantic", "annotated_types")) for each in options
+    )
+    if not has_validators or any(part is bytes or is_model(part) for part in parts):
+        return load
+    validate = _new_adapter(annotation).validate_json
+    return lambda data: validate(bytes(data))
 
 
 def _has_fields(kind: object) -> bool:

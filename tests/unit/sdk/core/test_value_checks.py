@@ -210,6 +210,8 @@ class Totals:
         (list[Price], [Price(cents=5)], 1),
         (Totals, Totals([], {"tax": Decimal(1)}), 1),
         (Shipped, Paid(7, 5), 1),
+        (Paid, Refunded(7, 5), 1),
+        (Decimal, Decimal("NaN"), 0),
         (Price, Price(cents=0), 0),
         (Totals, Totals((1, 2.5), {"pair": (1, 2)}), 0),
         (Totals, {"amounts": [1]}, 0),
@@ -304,6 +306,20 @@ class Mail:
 )
 def test_a_record_that_uses_an_alias_was_not_written_by_msgspec(fields, value):
     assert Json(Mail).decode(f'{{"body":"abcd",{fields}}}'.encode()) == value
+
+
+@dataclass
+class Upload:
+    body: bytes
+    size: Annotated[int, pydantic.Field(gt=0)]
+    owner: Annotated[str, pydantic.AfterValidator(str.lower)] | None
+    address: IPv4Address | None = None
+
+
+def test_validators_still_apply_to_a_record_without_the_forcing_field():
+    assert Json(Upload).decode(b'{"body":"abcd","size":1,"owner":"ANN"}') == Upload(BINARY, 1, "ann")
+    with pytest.raises(ValueError, match="size"):
+        Json(Upload).decode(b'{"body":"abcd","size":-5,"owner":null}')
 
 
 # --- keys ---------------------------------------------------------------------------------------------

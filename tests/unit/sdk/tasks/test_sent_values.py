@@ -413,3 +413,11 @@ def test_a_wait_is_told_that_it_reads_a_signal_as_another_class(app):
     job.signal("verdict", Rejected("Ann"))
     with pytest.warns(TaskWarning, match="Rejected.*Approved"):
         job.result()
+
+
+def test_a_sender_is_told_that_an_argument_arrives_as_another_class(app):
+    @app.task
+    def approve(verdict: Approved) -> None: ...
+
+    with pytest.warns(TaskWarning, match="Rejected.*Approved"):
+        approve.prepare(Rejected("Ann"))

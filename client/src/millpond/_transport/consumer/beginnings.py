@@ -17,9 +17,10 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Partition, Position
 from millpond._core.consumer.subscription import Start
+from millpond._core.mistaken_times import time_resembling
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
 from millpond._transport.connection import Connection
-from millpond.wire.errors import MillpondError, UnknownTopic
+from millpond.wire.errors import InvalidRequest, MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
@@ -118,6 +119,7 @@ class Beginnings:
             if position is None:
                 start = self._start if partition in from_start_option else "beginning"
                 offset = start_offset(start, answer)
+                self._check_not_a_time(offset, answer)
                 position = Position(offset, None if answer is None else answer.epoch_for(offset))
                 is_floating = start == "beginning"
                 is_known = answer is not None and position.next_offset <= answer.log_end
@@ -125,6 +127,13 @@ class Beginnings:
                 key, position, is_floating, is_known, view.topics[key.topic].compacted
             )
         return beginnings
+
+    def _check_not_a_time(self, offset: int, answer: OffsetAnswer | None) -> None:
+        """Reject a start past the end that looks like a time: the group would skip its backlog."""
+        if answer is not None and offset > answer.log_end and (time := time_resembling(offset)):
+            reason = f"start={offset} is an offset past the end; to start at {time}, use a datetime"
+            self._fail(error := InvalidRequest(reason=reason))
+            raise error
 
     def _existed_at_opening(self, partition: Partition) -> bool:
         """Whether `start` applies to a partition. A newer one is read from its beginning, since all of its

@@ -14,6 +14,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.arrays import is_numpy, layout_of, to_plain, with_layout
+from millpond._core.round_trips import is_other_model
 from millpond._core.strings import is_string_like
 from millpond._core.typed_json import WITHOUT_WARNING, Json
 from millpond._jobs.call import NULL, encode
@@ -183,10 +184,10 @@ class _Comparison:
                 read = converted(read, kind)
         elif type(sent) is not type(read) and is_described_by_class(type(read)):
             self._converted_models += 1
-            if isinstance(sent, type(read)):
+            if self._keeps_types and isinstance(sent, type(read)):
                 with suppress(Unstorable):
-                    if self._keeps_types:
-                        return Shape(copy=copy_of(sent))
+                    return Shape(copy=copy_of(sent))
+            if isinstance(sent, type(read)) or is_other_model(sent, read):
                 differs = arrives_as(type(sent).__name__, read)
         # JSON keeps a time's offset, but not the name of its zone.
         if isinstance(sent, datetime) and isinstance(sent.tzinfo, ZoneInfo) and isinstance(read, datetime):
