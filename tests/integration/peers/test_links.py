@@ -151,6 +151,17 @@ def test_dropping_a_link_with_unread_messages_is_a_warning_unless_the_voter_stop
     assert levels() == [logging.INFO if is_stopping else logging.WARNING]
 
 
+def test_a_peer_that_hangs_up_during_the_handshake_is_nothing_to_warn_of(
+    voter: MakeVoter, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    with RawPeer(voter(2).address) as peer:
+        peer.half_close()
+        peer.ended()
+    levels = [record.levelno for record in caplog.records if record.getMessage() == "peer_refused"]
+    assert levels == [logging.INFO]
+
+
 def test_a_voter_may_be_connected_to_before_it_is_there(voter: MakeVoter) -> None:
     one, two = voter(1), voter(2)
     address = two.address

@@ -56,7 +56,7 @@ def event(logger: logging.Logger, level: int, name: str, /, **fields: object) ->
     A `message` field replaces the event's sentence in `MESSAGES`.
     """
     if logger.isEnabledFor(level):
-        if name in MESSAGES:
+        if level >= logging.WARNING and name in MESSAGES:
             fields = {"message": MESSAGES[name], **fields}
         logger.log(level, "%s", name, extra={_FIELDS: fields})
 

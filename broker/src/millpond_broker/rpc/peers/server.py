@@ -236,6 +236,6 @@ def abort(context: grpc.ServicerContext, refused: LinkRefused) -> None:
 
 def _next_handshake_frame(requests: Iterator[bytes]) -> pb.PeerFrame:
     data = next(requests, None)
-    if data is None:
-        raise LinkRefused(Reason.MALFORMED, "the stream has ended during the handshake")
+    if data is None:  # the opener is stopping, or no longer needs the stream
+        raise LinkRefused(Reason.CLOSED, "the stream has ended during the handshake")
     return parse_frame(data)

@@ -339,8 +339,9 @@ class Connection:
             pass  # the link goes on
         elif code is grpc.StatusCode.UNAVAILABLE:
             self.end(unreached(details))
-        elif code is grpc.StatusCode.CANCELLED and self._proven:
-            # Normal: the peer is stopping, or a newer link has replaced this one.
+        elif code is grpc.StatusCode.CANCELLED:
+            # Normal: the peer is stopping, or a newer link has replaced this one. A peer that cancels a
+            # handshake for another reason logs the warning itself.
             self.end(LinkRefused(Reason.CLOSED, told))
         else:
             self.end(LinkRefused(Reason.REFUSED, told))
