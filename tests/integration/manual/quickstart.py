@@ -53,12 +53,13 @@ def run(cluster, directory, workers, block):
 
 
 def follow_quickstart(cluster, tmp_path):
-    _, _, steps = QUICKSTART.read_text().partition("\n## Run a task\n")
-    before, after = steps.split("\n## Kill a broker\n")
+    _, *steps = blocks(QUICKSTART.read_text(), "sh", "python")  # the first block starts the cluster
+    failover = next(number for number, (_, code, _) in enumerate(steps) if "cluster events" in code)
     with ExitStack() as workers:
-        printed = [run(cluster, tmp_path, workers, block) for block in blocks(before, "sh", "python")]
+        printed = [run(cluster, tmp_path, workers, block) for block in steps[:failover]]
         assert any(output.endswith("created\npaid\n") for output in printed)
-        assert any("not enough values" in output for output in printed), "the failed job's error"
         cluster.kill(0)
-        (last,) = blocks(after, "sh")
-        assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, workers, last)
+        assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, workers, steps[failover])
+        printed = [run(cluster, tmp_path, workers, block) for block in steps[failover + 1 :]]
+        assert any("not enough values" in output for output in printed), "the failed job's error"
+        assert "leader_elected" in run(cluster, tmp_path, workers, steps[failover])
