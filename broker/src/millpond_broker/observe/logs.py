@@ -47,6 +47,7 @@ def configure(level: int | str = logging.INFO, stream: TextIO | None = None) -> 
             old.flush()
     root.addHandler(handler)
     root.setLevel(level)
+    logging.getLogger("grpc").setLevel(max(root.level, logging.INFO))  # its debug lines come with every call
     logging.captureWarnings(capture=True)
 
 
