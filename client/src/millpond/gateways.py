@@ -30,6 +30,7 @@ from millpond._transport.gateways.consumer import set_offsets as _set_offsets
 from millpond._transport.gateways.epochs import EpochQuestion
 from millpond._transport.gateways.epochs import epoch_end as _epoch_end
 from millpond._transport.gateways.epochs import epoch_ends as _epoch_ends
+from millpond._transport.gateways.latest_view import latest_view as _latest_view
 from millpond._transport.gateways.logins import TICKETS_MAX, CheckedLogins, Login
 from millpond._transport.gateways.logins import check_logins as _check_logins
 from millpond._transport.gateways.producer import TransactionDelegate, TransactionName
@@ -144,6 +145,7 @@ __all__ = [
     "is_reserved_name",
     "issuer_of",
     "jobs_of_batch",
+    "latest_view",
     "lineage_of",
     "listening_socket",
     "measure_lz4",
@@ -176,11 +178,20 @@ class Question(NamedTuple):
     timestamp: int | None = None
     is_uncommitted: bool = False
     with_size: bool = False
+    with_replicas: bool = False
 
 
 def view_of(client: Client) -> ClusterView:
     """Return the client's current view of the cluster metadata, which the client keeps up to date."""
     return client.connection.view
+
+
+async def latest_view(client: Client, timeout: Duration) -> tuple[ClusterView, bool]:
+    """Return the cluster metadata, and whether a broker in contact with the controller has confirmed it.
+
+    `timeout` applies to each request. A broker that does not respond delays the call by a quarter second.
+    """
+    return await _latest_view(client.connection, in_seconds(timeout))
 
 
 async def find_topic(client: Client, name: str, timeout: Duration | None = None) -> TopicView:
@@ -207,6 +218,7 @@ async def ask_offsets(
             each.timestamp,
             uncommitted=each.is_uncommitted,
             with_size=each.with_size,
+            with_replicas=each.with_replicas,
         )
     answers: dict[TopicPartition, OffsetAnswer | MillpondError] = {}
     # One request per topic, because a request for several partitions reports only one error.

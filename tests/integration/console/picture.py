@@ -1,5 +1,5 @@
 """Takes the pictures of the console on a real cluster: a job with steps for the home page, and for the manual
-a whole run, and the overview after a small shop's traffic.
+a whole run, and the overview after a small shop's traffic and during a failover.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ def run_shop(gateway: Gateway, seconds: float) -> None:
 
 
 @contextmanager
-def new_cluster() -> Iterator[tuple[LocalCluster, Gateway, Console]]:
+def new_cluster(brokers: int = 1) -> Iterator[tuple[LocalCluster, Gateway, Console]]:
     """Each picture has its own, so that it shows no warnings of the other."""
     with (
-        LocalCluster() as cluster,
+        LocalCluster(brokers) as cluster,
         running(cluster.bootstrap) as gateway,
         chromium() as browser,
         closing(Console(browser, gateway)) as console,
@@ -90,6 +90,23 @@ def take_overview(cluster: LocalCluster, gateway: Gateway, console: Console, sec
         expect(page.locator("figure canvas")).to_have_count(4)
         expect(page.locator(".spinner")).to_have_count(0)
         page.screenshot(path=IMAGES / "console.png")
+
+
+def take_failover(cluster: LocalCluster, gateway: Gateway, console: Console) -> None:
+    """The controller is killed while a shop writes."""
+    gateway.ok("POST", "/v1/topics", {"name": "orders", "partitions": 12})
+    page = console.open("/")
+    for order in range(100):
+        gateway.ok("POST", "/v1/topics/orders/messages", {"key": str(order), "value": {"order": order}})
+        time.sleep(0.05)
+    cluster.kill(gateway.ok("GET", "/v1/cluster/state")["controller"] - 1)
+    expect(page.get_by_role("list", name="Events")).to_contain_text("was fenced")
+    expect(page.locator(".attention").first).to_be_visible()
+    expect(page.locator(".sidebar .badge")).to_be_visible()
+    events = page.locator(".latest").bounding_box()
+    page.screenshot(
+        path=IMAGES / "failover.png", clip=DOWN_TO_THE_RUN | {"height": events["y"] + events["height"] + 14}
+    )
 
 
 def take_job(cluster: LocalCluster, console: Console) -> None:
@@ -162,11 +179,16 @@ def take_run(cluster: LocalCluster, console: Console) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=120, help="how long the overview's traffic lasts")
-    parser.add_argument("--only-job", action="store_true", help="leave the picture of the overview as it is")
+    parser.add_argument("--only-job", action="store_true", help="leave the overview's pictures as they are")
+    parser.add_argument("--only-failover", action="store_true", help="take only the picture of a failover")
     options = parser.parse_args()
     logging.disable(logging.ERROR)  # the mails fail on purpose
     if not options.only_job:
-        with new_cluster() as (cluster, gateway, console):
+        with new_cluster(3) as (cluster, gateway, console):
+            take_failover(cluster, gateway, console)
+        if options.only_failover:
+            return
+        with new_cluster(3) as (cluster, gateway, console):
             take_overview(cluster, gateway, console, options.seconds)
     with new_cluster() as (cluster, _, console):
         take_job(cluster, console)

@@ -151,6 +151,22 @@ def test_callers_see_the_figures_of_their_own_topics_under_their_own_names(guard
     assert any(gateway.ok("GET", "/v1/history?topic=jobs", **anna)["series"]["records_in"])
 
 
+def test_callers_see_the_state_of_their_own_topics_and_clients_need_a_permission(guarded):
+    gateway, admin, anna, bert = guarded
+    for caller, topic in ((admin, "secret"), (anna, "jobs")):
+        gateway.ok("POST", "/v1/topics", {"name": topic, "exist_ok": True}, **caller)
+    hers = sum(len(it["partitions"]) for it in gateway.ok("GET", "/v1/topics", **anna)["topics"])
+    for caller, partitions in ((anna, hers), (bert, 0)):
+        state = gateway.ok("GET", "/v1/cluster/state", **caller)
+        assert (state["partitions"], state["brokers"][0]["leaders"]) == (partitions, partitions)
+        assert gateway.call("GET", "/v1/topics/secret/partitions", **caller).status == 404
+        assert gateway.ok("GET", "/v1/cluster/load", **caller)["brokers"][0]["clients"] is None
+    assert gateway.ok("GET", "/v1/cluster/state", **admin)["partitions"] > hers > 0
+    assert gateway.ok("GET", "/v1/topics/jobs/partitions", **anna)["partitions"][0]["leader"] == 1
+    block_until(lambda: gateway.ok("GET", "/v1/cluster/load", **admin)["brokers"][0]["clients"])
+    assert len(gateway.ok("GET", "/v1/cluster/load?clients=1", **admin)["brokers"][0]["clients"]) == 1
+
+
 def test_callers_search_only_what_they_may_read(guarded):
     gateway, admin, anna, bert = guarded
     for caller, topic in ((admin, "secret"), (anna, "jobs")):

@@ -35,6 +35,7 @@ from millpond_gateway.http.requests import convert_parameters, parse_request
 from millpond_gateway.http.routes import (
     access,
     browsing,
+    cluster,
     consuming,
     demand,
     groups,
@@ -75,6 +76,7 @@ OPERATIONS: Final = (
     *access.OPERATIONS,
     *sign_in.OPERATIONS,
     *overview.OPERATIONS,
+    *cluster.OPERATIONS,
     *summaries.OPERATIONS,
     *demand.OPERATIONS,
 )

@@ -61,7 +61,7 @@ const Starting = () => html`<main class="sign-in"><${Spinner} /></main>`;
 
 function App({ sections, routes }) {
   const { path, parts } = address.use();
-  const { data, error, reload } = useLoad(identify, []);
+  const { data, error, reload } = useLoad(identify, [], { isUrgent: true });
   const main = useRef();
   const isLost = Boolean(error) && error.status !== 401;
   useEffect(() => (isLost ? refresh : undefined), [isLost]); // when the connection is back

@@ -1,13 +1,13 @@
 // Tables with a filter and pages. A list keeps its state in the address, under its `name`.
 //
-// A column is {label, cell(row), number, wide, sort(row)}. A `wide` one takes the remaining width and is clipped.
+// A column is {label, note, cell(row), number, wide, sort(row)}. A `wide` one takes the remaining width and is clipped.
 import { address, useQuery } from "./address.js";
 import { api } from "./api.js";
 import { Download } from "./download.js";
 import { count } from "./format.js";
 import { Icon } from "./icons.js";
 import { Fragment, html, useEffect, useLayoutEffect, useRef, useState } from "./libraries.js";
-import { Loaded, REFRESH_MS, useLoad } from "./loading.js";
+import { Loaded, REFRESH_MS, secondsOf, useLoad } from "./loading.js";
 import { Empty, Notice, Spinner } from "./parts.js";
 
 export const PAGE_ROWS = 50;
@@ -49,7 +49,7 @@ export function Table({ label, columns, rows, rowKey = (_, index) => index, deta
     const direction = order?.column === column ? (order.isReversed ? "descending" : "ascending") : null;
     return html`
       <th class=${classOf(column)} aria-sort=${direction}>
-        ${onSort && column.sort ? html`<button type="button" class="plain" onClick=${() => onSort(column)}>${column.label}</button>` : column.label}
+        ${onSort && column.sort ? html`<button type="button" class="plain" onClick=${() => onSort(column)}>${column.label}</button>` : column.label} ${column.note}
       </th>`;
   };
   return html`
@@ -141,10 +141,10 @@ export function List({ name, rows, columns, text, empty, tools, ...table }) {
 }
 
 // Asks for steps until a page is full, the list ends, the bound is reached or `isStopped()`.
-async function loadPage({ path, query, items, signal, show, isStopped }) {
+async function loadPage({ path, query, items, signal, seconds, show, isStopped }) {
   let page = { rows: [], steps: 0, scanned: 0, next: query.after };
   do {
-    const answer = await api("GET", path, { query: { ...query, after: page.next, limit: PAGE_ROWS - page.rows.length }, signal });
+    const answer = await api("GET", path, { query: { ...query, after: page.next, limit: PAGE_ROWS - page.rows.length }, signal, seconds });
     const scanned = page.scanned + (answer.scanned ?? 0);
     page = { rows: [...page.rows, ...answer[items]], steps: page.steps + 1, scanned, next: answer.next, answer };
     show(page);
@@ -154,7 +154,8 @@ async function loadPage({ path, query, items, signal, show, isStopped }) {
 
 // A list that the gateway filters and pages. `items` names the rows in its answer, and `filter` the parameter for
 // the filter's text. `progress(page)` says how far a search has come. `download` is {file, fields}.
-export function PagedList({ name, path, query: fixed, items, filter = "search", total, empty, tools, every, progress, download, ...table }) {
+// `columns` may be a function of the response, and `notice(response, error)` goes above the table.
+export function PagedList({ name, path, query: fixed, items, filter = "search", total, empty, tools, every, isLive, progress, download, columns, notice, ...table }) {
   const [query, setQuery] = useQuery();
   const [wanted, after] = [filter && query[`${name}.q`], query[`${name}.after`]];
   const skipped = parseInt(query[`${name}.skipped`]) || 0;
@@ -164,10 +165,10 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
   const result = useLoad(
     (signal, show) => {
       isStopped.current = false;
-      return loadPage({ path, query: asked, items, signal, show, isStopped: () => isStopped.current });
+      return loadPage({ path, query: asked, items, signal, seconds: secondsOf({ isLive }), show, isStopped: () => isStopped.current });
     },
     [path, JSON.stringify(asked)],
-    { every: (page) => (page.steps > 1 || isStopped.current ? 0 : every ?? REFRESH_MS) }, // a long search is not repeated unasked
+    { isLive, every: (page) => (page.steps > 1 || isStopped.current ? 0 : every ?? REFRESH_MS) }, // a long search is not repeated unasked
   );
   const { data: page, loading } = result;
   const turnTo = (to = {}) => setQuery({ [`${name}.after`]: to.after, [`${name}.skipped`]: to.skipped || null });
@@ -184,13 +185,14 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
       <div class="tools">${filter && html`<${Filter} name="${name}.q" label="Filter ${name}" />`}${tools}</div>
       <${Loaded} of=${result}>${({ rows }) => html`
         <${Fragment}>
+          ${notice?.(page.answer, result.error)}
           ${page.answer.complete === false && html`<${Incomplete} />`}
           ${loading && isShort && html`
             <div class="searching">
               <${Spinner}>Searching… ${searched}<//>
               <button type="button" class="small" onClick=${() => (isStopped.current = true)}>Stop</button>
             </div>`}
-          ${rows.length ? html`<${Table} label=${name} rows=${rows} ...${table} />` : !loading && html`<${Empty}>${nothing}<//>`}
+          ${rows.length ? html`<${Table} label=${name} rows=${rows} columns=${typeof columns === "function" ? columns(page.answer) : columns} ...${table} />` : !loading && html`<${Empty}>${nothing}<//>`}
         <//>`}
       <//>
       <${Pager} skipped=${skipped} shown=${page?.rows.length} note=${!loading && searched}

@@ -5,6 +5,11 @@ import { Notice, Spinner } from "./parts.js";
 import { store } from "./store.js";
 
 export const REFRESH_MS = 5000;
+const LIVE_MS = 1000;
+const PAUSE_MS = 250;
+// A browser has six connections to the gateway. Calls that wait for a frozen broker must leave some for live data.
+const SLOW_CALLS_MAX = 3;
+let slowCalls = 0;
 const rounds = store(0);
 
 // Loads all data again at once.
@@ -14,7 +19,8 @@ export const mayPass = (error) => error.status === 0 || error.status === 429 || 
 
 // Runs `load(signal, show)` now, after each `refresh`, and `every` so many milliseconds after it has ended.
 // `every` may be a function of the data, and 0 means never. `show` displays a part of the first result.
-export function useLoad(load, dependencies, { every = REFRESH_MS } = {}) {
+// Live data is loaded every second, counted from the start of the previous load.
+export function useLoad(load, dependencies, { every = REFRESH_MS, isLive = false, isUrgent = isLive } = {}) {
   const key = useMemo(() => ({}), dependencies);
   const [state, setState] = useState({});
   const [retries, setRetries] = useState(0);
@@ -23,17 +29,23 @@ export function useLoad(load, dependencies, { every = REFRESH_MS } = {}) {
     let timer;
     const update = (change) => stop.signal.aborted || setState((old) => change(old.key === key ? old : { key, loading: true }));
     const show = (data) => update((old) => (old.loading ? { key, data, loading: true } : old));
+    const mustWait = () => document.hidden || (!isUrgent && slowCalls >= SLOW_CALLS_MAX);
     const later = (ms) => {
-      if (ms && !stop.signal.aborted) timer = setTimeout(() => (document.hidden ? later(ms) : run()), ms);
+      if (ms && !stop.signal.aborted) timer = setTimeout(() => (mustWait() ? later(PAUSE_MS) : run()), ms);
     };
     async function run() {
+      const began = performance.now();
+      const again = (ms) => later(isLive ? Math.max(PAUSE_MS, began + LIVE_MS - performance.now()) : ms);
+      if (!isUrgent) slowCalls += 1;
       try {
         const data = await load(stop.signal, show);
         update(() => ({ key, data }));
-        later(typeof every === "function" ? every(data) : every);
+        again(typeof every === "function" ? every(data) : every);
       } catch (error) {
         update((old) => ({ key, error, data: mayPass(error) ? old.data : undefined }));
-        later(mayPass(error) ? REFRESH_MS : 0);
+        if (mayPass(error)) again(REFRESH_MS);
+      } finally {
+        if (!isUrgent) slowCalls -= 1;
       }
     }
     run();
@@ -46,9 +58,12 @@ export function useLoad(load, dependencies, { every = REFRESH_MS } = {}) {
   return { data, error, loading, reload: () => setRetries((before) => before + 1) };
 }
 
+// A live call times out early, so that old data does not pass as live.
+export const secondsOf = (options) => (options?.isLive ? 5 : undefined);
+
 // With null as its path, it asks nothing.
 export const useData = (path, query, options) =>
-  useLoad(async (signal) => path && api("GET", path, { query, signal }), [path, JSON.stringify(query)], options);
+  useLoad(async (signal) => path && api("GET", path, { query, signal, seconds: secondsOf(options) }), [path, JSON.stringify(query)], options);
 
 // Shows what `children` makes of the data, and why it is missing or old. The frame reports a lost connection.
 export function Loaded({ of: { data, error, reload }, children }) {

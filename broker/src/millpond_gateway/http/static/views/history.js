@@ -51,7 +51,7 @@ export function History({ topic, group, charts = [], hasFailures }) {
             series=${byTask.map((line) => ({ ...line, values: line.values.slice(first) }))} />`}
         ${charts.length > 0 && html`<div class="charts">
           ${charts.map((name) => CHARTS[name]).map(([title, format, lines]) => html`
-            <${Chart} title=${title} format=${format} times=${seconds} partial=${partial.slice(first)}
+            <${Chart} key=${title} title=${title} format=${format} times=${seconds} partial=${partial.slice(first)}
               series=${lines.map(([name, label, tone]) => ({ label, tone, values: series[name].slice(first) }))} />`)}
         </div>`}`;
     }}<//>`;

@@ -1,5 +1,6 @@
-// What needs attention, the last hour in charts, and the apps, queues and groups.
+// The cluster, what needs attention, the last hour in charts, and the apps, queues and groups.
 import { Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, Table, useData, useQuery } from "../frame/index.js";
+import { Cluster, Events } from "./cluster.js";
 import { lagOf } from "./groups.js";
 import { History } from "./history.js";
 
@@ -87,8 +88,9 @@ const GROUPS = [
   { label: "Lag in time", number: true, cell: (group) => duration(group.lag_seconds) },
 ];
 
-function FirstRows({ title, name, section = name, query, columns, isOptional }) {
-  const result = useData(`/v1/summaries/${name}`, { ...query, limit: FIRST_ROWS });
+const useFirstRows = (name, query) => useData(`/v1/summaries/${name}`, { ...query, limit: FIRST_ROWS });
+
+function FirstRows({ title, name, section = name, result, columns, isOptional }) {
   const total = result.data?.total;
   if (isOptional && !total) return null;
   return html`
@@ -102,20 +104,35 @@ function FirstRows({ title, name, section = name, query, columns, isOptional }) 
     <//>`;
 }
 
-export function Overview() {
-  const [query] = useQuery();
+function Workload() {
+  const [apps, queues, groups] = [useFirstRows("apps"), useFirstRows("queues", { tasks: false }), useFirstRows("groups")];
+  const hasWork = apps.data?.total > 0 || queues.data?.total > 0;
   return html`
-    <${Page} title="Overview">
-      <${Card} title="Needs attention">
-        ${query.attention === "all"
-          ? html`<${PagedList} name="problems" path="/v1/attention" query=${{ fold: true }} items="items" columns=${ATTENTION} rowKey=${keyOf} empty="Nothing needs attention." />`
-          : html`<${WorstFirst} />`}
-      <//>
-      <${History} charts=${["rates", "behind", "write", "wait"]} hasFailures />
-      <div class="columns">
-        <${FirstRows} title="Tasks" name="apps" section="tasks" columns=${APPS} isOptional />
-        <${FirstRows} title="Queues" name="queues" query=${{ tasks: false }} columns=${QUEUES} />
-        <${FirstRows} title="Consumer groups" name="groups" columns=${GROUPS} />
-      </div>
-    <//>`;
+    <${History} charts=${hasWork ? ["rates", "behind", "write", "wait"] : ["traffic", "bytes", "write", "lag"]} hasFailures />
+    <div class="columns">
+      <${FirstRows} title="Tasks" name="apps" section="tasks" result=${apps} columns=${APPS} isOptional />
+      <${FirstRows} title="Queues" name="queues" result=${queues} columns=${QUEUES} />
+      <${FirstRows} title="Consumer groups" name="groups" result=${groups} columns=${GROUPS} />
+    </div>`;
 }
+
+// Only this part is rendered every second.
+function Health() {
+  const showsAll = useQuery()[0].attention === "all";
+  const result = useData("/v1/cluster/state", {}, { isLive: true });
+  const state = result.data;
+  // The findings start over when this changes, so that they do not contradict the live state.
+  const health = state && [state.current, state.offline > 0, state.under_replicated > 0, ...state.brokers.map((broker) => broker.state)].join();
+  return html`
+    <${Cluster} result=${result} />
+    <div class=${showsAll ? "stack" : "columns latest"}>
+      <${Card} title="Latest events" actions=${html`<a href=${href(["brokers"], { tab: "events" })}>More events</a>`}><${Events} limit=${FIRST_ROWS} /><//>
+      <${Card} title="Needs attention">
+        ${showsAll
+          ? html`<${PagedList} name="problems" path="/v1/attention" query=${{ fold: true }} items="items" columns=${ATTENTION} rowKey=${keyOf} empty="Nothing needs attention." />`
+          : !result.loading && html`<${WorstFirst} key=${health} />`}
+      <//>
+    </div>`;
+}
+
+export const Overview = () => html`<${Page} title="Overview"><${Health} /><${Workload} /><//>`;

@@ -1,11 +1,12 @@
 // One topic: its size, its messages, its partitions, its readers and its settings.
 import {
-  Action, api, Badge, bytes, Card, count, Dialog, Field, go, href, html, List, Loaded, Notice, Page, PagedList, plural, Stats, steps, Tabs, url,
+  Action, api, bytes, Card, count, Dialog, Field, go, href, html, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats, steps, Tabs, url,
   useData, useRights, useTab,
 } from "../frame/index.js";
 import { GROUP_COLUMNS } from "./groups.js";
 import { History } from "./history.js";
 import { Messages } from "./messages.js";
+import { Partitions } from "./partitions.js";
 import { QUEUE_COLUMNS } from "./queues.js";
 import { Send } from "./send.js";
 import { Settings } from "./topic-settings.js";
@@ -15,18 +16,13 @@ const sum = (partitions, of) => partitions.reduce((total, partition) => total + 
 const sizeOf = (partitions) => bytes(sum(partitions, (partition) => partition.size_bytes));
 const numbers = (label, of, format = count) => ({ label, number: true, cell: (partition) => format(of(partition)), sort: of });
 
-function Partitions({ topic }) {
+function Storage({ topic }) {
   const columns = [
     {
       label: "Partition",
+      wide: true,
       sort: ({ partition }) => partition,
       cell: ({ partition }) => html`<a href=${href(["topics", topic.name], { partition })}>Partition ${partition}</a>`,
-    },
-    { label: "Leader", sort: ({ leader }) => leader, cell: ({ leader }) => (leader === null ? html`<${Badge} tone="bad">none<//>` : `Broker ${leader}`) },
-    {
-      label: "Replicas",
-      wide: true,
-      cell: ({ replicas, isr }) => replicas.map((id) => html`<${Badge} tone=${isr.includes(id) ? "good" : "warn"}>${id}${!isr.includes(id) && " out of sync"}<//> `),
     },
     numbers("First offset", (partition) => partition.log_start),
     numbers("Next offset", (partition) => partition.high_watermark),
@@ -35,7 +31,7 @@ function Partitions({ topic }) {
   ];
   return html`
     <${List} name="partitions" rows=${topic.partitions} columns=${columns} rowKey=${({ partition }) => partition}
-      text=${({ partition, leader }) => `partition ${partition} broker ${leader ?? "none"}`} />`;
+      text=${({ partition }) => `partition ${partition}`} />`;
 }
 
 const Readers = ({ topic }) => html`
@@ -93,6 +89,8 @@ export function Topic({ topic: name }) {
   const mayRead = may("view", "topic", name);
   const mayChange = may("administer", "topic", name);
   const tab = useTab(mayRead ? "messages" : "partitions");
+  // The description waits for leaders that do not respond, and the partitions must not wait with it.
+  const showsPartitions = tab === "partitions" && (!result.error || mayPass(result.error));
   async function remove() {
     await api("DELETE", url`/v1/topics/${name}`);
     go(href(["topics"]), { replace: true });
@@ -101,7 +99,7 @@ export function Topic({ topic: name }) {
     <${Action} label="Send a message" primary allowed=${may("write", "topic", name)} dialog=${(close) => html`<${Send} topic=${result.data} close=${close} />`} />
     <${Action} label="Add partitions" allowed=${mayChange} dialog=${(close) => html`<${AddPartitions} topic=${result.data} close=${close} />`} />
     <${Action} label="Delete" danger allowed=${mayChange} confirm=${({ signal }) => askToDelete(name, signal)} run=${remove} done="Topic deleted." />`;
-  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Consumers"], ["traffic", "Traffic"], ["settings", "Settings"]];
+  const tabs = [mayRead && ["messages", "Messages"], ["partitions", "Partitions"], ["storage", "Storage"], ["readers", "Consumers"], ["traffic", "Traffic"], ["settings", "Settings"]];
   return html`
     <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
       <${Loaded} of=${result}>${(topic) => html`
@@ -112,11 +110,13 @@ export function Topic({ topic: name }) {
           { label: "Replicas", value: count(topic.replicas), note: `min. in-sync: ${topic.min_insync}` },
         ]} />
         <${Tabs} tabs=${tabs.filter(Boolean)} current=${tab} />
-        ${tab === "partitions" ? html`<${Partitions} topic=${topic} />`
+        ${tab === "partitions" ? null
+          : tab === "storage" ? html`<${Storage} topic=${topic} />`
           : tab === "readers" ? html`<${Readers} topic=${name} />`
           : tab === "settings" ? html`<${Settings} topic=${topic} mayChange=${mayChange} />`
           : tab === "traffic" ? html`<${History} topic=${name} charts=${["traffic", "bytes", "write"]} />`
           : html`<${Messages} topic=${topic} />`}`}
       <//>
+      ${showsPartitions && html`<${Partitions} topic=${name} />`}
     <//>`;
 }

@@ -1,0 +1,84 @@
+// The live state of the cluster: its brokers, the health of its partitions, and its events.
+import { Badge, count, duration, exactTime, href, html, Loaded, Notice, Stats, useData } from "../frame/index.js";
+
+const EVENT_TONES = {
+  broker_fenced: "bad", leader_lost: "bad", isr_shrunk: "warn", broker_stopping: "warn", broker_joined: "good", isr_expanded: "good", gap: "gap quiet",
+};
+
+export const BrokerState = ({ state }) => html`<${Badge} tone=${state === "running" ? "good" : "bad"}>${state.replace("_", " ")}<//>`;
+export const cpuOf = (load) => (load ? `${count(100 * load.cpu)}%` : "–");
+export const loopLagOf = (load) => duration(load?.loop_lag_seconds);
+export const clientName = (client) => client.client_id || "(no ID)";
+
+export function staleNotice({ current }, error) {
+  const why = error ? "The gateway is not responding." : !current && "There is no controller, or the brokers are not responding to the gateway.";
+  return why && html`<${Notice} tone="bad"><b>This may be out of date.</b> ${why} Showing the last known state.<//>`;
+}
+
+// The load has its own request, because that waits for slow brokers.
+export function useBrokerLoad(clients = 1) {
+  const result = useData("/v1/cluster/load", { clients }, { isLive: true });
+  const data = result.error ? undefined : result.data;
+  return { result, loadOf: (id) => data?.brokers.find((broker) => broker.id === id), silent: data?.silent ?? {} };
+}
+
+function Broker({ broker: { id, state, leaders, replicas, in_sync }, isController, isCurrent, load, silence }) {
+  const isRunning = state === "running";
+  const facts = [["Leads", count(leaders)], ["In sync", `${count(in_sync)} of ${count(replicas)}`], ["CPU", cpuOf(load)], ["Loop lag", loopLagOf(load)]];
+  const busiest = load?.overloaded && load.clients?.[0];
+  return html`
+    <section class="card broker ${isRunning ? "" : "down"}" aria-label="Broker ${id}">
+      <div class="title">
+        <h2>Broker ${id}</h2>
+        ${isCurrent ? html`<${BrokerState} state=${state} />` : html`<${Badge}>was ${state}<//>`}
+        ${isController && html`<${Badge} tone="info">controller<//>`}
+        ${load?.overloaded && html`<${Badge} tone="warn">overloaded<//>`}
+        ${isRunning && in_sync < replicas && html`<${Badge} tone="warn">behind<//>`}
+      </div>
+      <dl>${facts.map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>
+      ${isRunning && silence && html`<small class="warn">No load data: ${silence}</small>`}
+      ${busiest && html`<small class="clamp">Busiest client: <a href=${href(["brokers"], { tab: "clients" })}>${clientName(busiest)}</a></small>`}
+    </section>`;
+}
+
+// `result` is that of /v1/cluster/state.
+export function Cluster({ result }) {
+  const { loadOf, silent } = useBrokerLoad();
+  return html`
+    <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics }) => {
+      const running = brokers.filter((broker) => broker.state === "running").length;
+      const links = degraded_topics.map((name, at) => html`${at > 0 && ", "}<a href=${href(["topics", name], { tab: "partitions" })}>${name}</a>`);
+      return html`
+        ${staleNotice({ current }, result.error)}
+        <${Stats} items=${[
+          { label: "Brokers running", value: current ? `${running} of ${brokers.length}` : "unknown", tone: current && running === brokers.length ? "" : "bad", href: href(["brokers"]) },
+          { label: "Controller", value: controller ? `Broker ${controller}` : "unknown", tone: controller ? "" : "bad" },
+          { label: "Partitions", value: count(partitions) },
+          { label: "Under-replicated", value: count(under_replicated), tone: under_replicated ? "warn" : "" },
+          { label: "Offline", value: count(offline), tone: offline ? "bad" : "" },
+        ]} />
+        <div class="brokers">
+          ${brokers.map((broker) => html`
+            <${Broker} key=${broker.id} broker=${broker} isController=${broker.id === controller} isCurrent=${current && !result.error}
+              load=${loadOf(broker.id)} silence=${silent[broker.id]} />`)}
+        </div>
+        ${links.length > 0 && html`<p class="quiet">Affected topics: ${links}</p>`}`;
+    }}<//>`;
+}
+
+function Event({ event: { time, kind, message } }) {
+  const [, summary, examples] = /^(.*?)(?: \((.*)\))?$/s.exec(message);
+  const at = time === null ? null : new Date(time);
+  const isToday = at?.toDateString() === new Date().toDateString();
+  return html`
+    <li class=${EVENT_TONES[kind] ?? "quiet"}>
+      ${at ? html`<time datetime=${at.toISOString()} title=${exactTime(at)}>${exactTime(at).split(" ")[isToday ? 1 : 0]}</time>` : html`<small>Gap</small>`}
+      <span>${summary} ${examples && html`<small class="clamp" title=${examples}>${examples}</small>`}</span>
+    </li>`;
+}
+
+export const Events = ({ topic, limit }) => html`
+  <${Loaded} of=${useData("/v1/cluster/events", { topic, limit }, { isLive: true })}>${({ events }) => events.length
+    ? html`<ol class="events" aria-label="Events">${events.map((event) => html`<${Event} event=${event} />`)}</ol>`
+    : html`<p class="quiet">There are no events.</p>`}
+  <//>`;

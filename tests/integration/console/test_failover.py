@@ -1,0 +1,69 @@
+"""A failover, its events, and the clients that load a broker."""
+
+import re
+
+from playwright.sync_api import expect
+
+from millpond.testing import LocalCluster
+from tests.integration.console.looking import MARKUP, elements_from_markup, rows
+from tests.support.gateway import running
+from tests.support.waiting import block_until
+
+
+def stat(page, label):
+    return page.locator(".stat", has_text=label).locator("b")
+
+
+def test_open_pages_show_a_failover_the_catch_up_and_the_loss_of_the_controller(console):
+    console.expect_refusal(503)
+    with LocalCluster(3) as cluster, running(cluster.bootstrap) as gateway:
+        gateway.ok("POST", "/v1/topics", {"name": "orders", "partitions": 3})
+        overview = console.open("/", gateway=gateway)
+        expect(stat(overview, "Brokers running")).to_have_text("3 of 3")
+        expect(overview.get_by_role("img", name=re.compile("^Bytes per second"))).to_be_visible()
+        expect(overview.get_by_text("Queue wait time")).to_have_count(0)
+        topic = console.open("/topics/orders?tab=partitions", gateway=gateway)
+        expect(topic.get_by_text("In sync lag 0")).to_have_count(6)
+
+        killed = block_until(lambda: gateway.ok("GET", "/v1/cluster/state")["controller"])
+        cluster.kill(killed - 1)
+        card = overview.get_by_role("region", name=f"Broker {killed}")
+        expect(card).to_contain_text(re.compile(r"fenced\s*Leads\s*0\s*In sync\s*0 of 3"))
+        expect(stat(overview, "Controller")).to_have_text(re.compile(f"Broker [^{killed}]"))
+        expect(stat(overview, "Under-replicated")).to_have_text("3")
+        expect(overview.get_by_role("list", name="Events")).to_contain_text(f"broker {killed} was fenced")
+        column = topic.locator(f'td[data-label="Broker {killed}"]')
+        expect(column).to_contain_text(["Out of sync"] * 3)
+        expect(topic.get_by_text("Leader", exact=True)).to_have_count(3)
+        console.check("topic-failover")
+
+        cluster.restart(killed - 1)
+        expect(card).to_contain_text(re.compile(r"running.*In sync\s*3 of 3\s*CPU\s*\d+%"))
+        expect(topic.get_by_text("In sync lag 0")).to_have_count(6)
+
+        cluster.kill(0)
+        cluster.kill(1)
+        for page in overview, topic:
+            expect(page.get_by_role("alert").filter(has_text="may be out of date")).to_be_visible()
+            page.close()
+
+
+def test_events_that_a_restart_has_lost_are_a_gap(console):
+    with LocalCluster() as cluster:
+        cluster.restart(0)
+        with running(cluster.bootstrap) as gateway:
+            page = console.open("/brokers?tab=events", gateway=gateway)
+            expect(page.locator(".events .gap")).to_have_count(1)
+            console.check("events")
+            page.close()
+
+
+def test_clients_are_listed_as_plain_text_for_those_who_may_view_the_cluster(console, cluster, gateway):
+    topic = gateway.topic()
+    page = console.open("/brokers?tab=clients")
+    with cluster.sync_client(client_id=MARKUP) as client, client.producer() as producer:
+        block_until(lambda: producer.send(topic, b"v") and rows(page, MARKUP).count())
+    expect(elements_from_markup(page)).to_have_count(0)
+    console.check("clients")
+    page = console.open("/brokers?tab=clients", token=console.token("read topic:*"))
+    expect(page.get_by_text("requires permission to view the cluster")).to_be_visible()
