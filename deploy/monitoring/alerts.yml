@@ -212,12 +212,15 @@ groups:
       - alert: MillpondLoopLag
         expr: >-
           histogram_quantile(0.9, sum by (job, instance, le) (rate(millpond_loop_lag_seconds_bucket[5m]))) > 0.25
+          or max by (job, instance) (millpond_trouble{kind="overloaded"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $labels.instance }} is overloaded"
-          description: All requests are delayed, and heartbeats too. After three seconds the broker is considered dead.
+          description: >-
+            Requests and heartbeats are delayed. After three seconds the broker is considered dead.
+            `millpond cluster clients` lists the busiest clients.
 
       - alert: MillpondUnansweredBytes
         expr: millpond_unanswered_bytes / millpond_unanswered_bytes_max > 0.8

@@ -24,7 +24,7 @@ BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 HEALTH_PROBLEMS: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
     " certificate disk_slow disk_reserve disk_low token_expires client_certificate limit_near"
-    " issuer_unreachable"
+    " issuer_unreachable overloaded"
     " dead_letters_expire group_unattended"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
@@ -171,6 +171,12 @@ def _series(name: str, broker: int, value: str) -> dict[str, str]:
     return {"series": f"{metric}{{{every}}}", "values": f"{change}x{MINUTES}"}
 
 
+def _overloaded() -> dict[str, object]:
+    """Broker 2 reports overload, although its lag is below the alert's other threshold."""
+    test = _test("MillpondLoopLag", {'millpond_trouble{kind="overloaded"}': "1"})
+    return {**test, "name": "overloaded"}
+
+
 def _after_a_fail_over() -> dict[str, object]:
     """Broker 3 leads what broker 2 has led, and tells of its dead letters."""
     test = _test(None)
@@ -191,9 +197,9 @@ def _after_a_group_is_deleted() -> dict[str, object]:
     return {**test, "name": "after a group is deleted", "input_series": [*test["input_series"], stalled]}
 
 
-def _test(alert: str | None) -> dict[str, object]:
+def _test(alert: str | None, fault: dict[str, str] | None = None) -> dict[str, object]:
     """A cluster with the fault of this alert, or with none."""
-    fault = {} if alert is None else FAULTS[alert]
+    fault = fault or ({} if alert is None else FAULTS[alert])
     series = [_series("millpond_is_controller", 1, fault.get("millpond_is_controller", "1"))]
     for broker in (1, 2, 3):
         told = {**BY_BROKER, **(fault if broker == 2 else {})}
@@ -231,6 +237,7 @@ def test_the_dashboard_shows_every_wait_that_alerts_watch() -> None:
 def test_alerts_fire_for_their_faults_and_are_quiet_otherwise(tmp_path: Path) -> None:
     tests = tmp_path / "tests.yml"
     every = [*(_test(alert) for alert in (None, *FAULTS)), _after_a_fail_over(), _after_a_group_is_deleted()]
+    every.append(_overloaded())
     tests.write_text(json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": every}))
     done = subprocess.run(["promtool", "test", "rules", tests], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]

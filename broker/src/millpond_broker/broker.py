@@ -557,7 +557,7 @@ class Broker:
         )
 
     async def _check_health(self, partitions: ReplicaManager) -> None:
-        """Check the disk, the replicas, the peers and the clock for health problems, until cancelled."""
+        """Check the disk, replicas, peers, clock and load for health problems, until cancelled."""
         assert self._features is not None, "it runs beside them"
         early_trims = EarlyTrims(partitions, self._features.queues.backlogs, self._clock)
         while True:
@@ -573,6 +573,8 @@ class Broker:
             self.health_monitor.check_clock_skew(self._clock, is_serving=is_serving)
             self._clock.note_uptime(is_serving=is_serving)
             self.metrics.client_load.sample(self._clock.monotonic())
+            overload = self.metrics.process_load.describe_overload()
+            self.health_monitor.announce(HealthProblemKind.OVERLOADED, overload)
             await next_tick(POLL_SECONDS)
 
     async def _drain(self) -> None:

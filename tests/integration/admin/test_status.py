@@ -205,7 +205,7 @@ async def test_a_brief_status_asks_a_second_broker_only_if_the_first_is_not_curr
         assert (status.current, status.told_by, status.topics) == (True, 2, ())
 
 
-async def test_a_list_of_brokers_waits_for_none_that_hangs(
+async def test_a_list_of_brokers_needs_the_metadata_of_only_one(
     pair: Pair, capsys: pytest.CaptureFixture[str]
 ) -> None:
     one, two = pair

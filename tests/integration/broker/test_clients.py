@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 import millpond
+from millpond_broker.observe.load import NAMED_MAX, OTHERS
 from millpond_broker.observe.logs import JsonLines
-from millpond_broker.serving.clients import NAMED_MAX, OTHERS, Clients
+from millpond_broker.serving.clients import Clients
 from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 

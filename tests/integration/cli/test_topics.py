@@ -112,8 +112,11 @@ def test_a_refusal_by_the_broker_prints_one_line_and_exits_with_1(cli: Cli) -> N
 
 def test_brokers_are_exactly_the_objects_of_the_contract(cli: Cli) -> None:
     (broker,) = cli.json("cluster", "brokers")
-    assert list(broker) == ["id", "address", "rack", "state", "controller", "epoch", "version"]
-    assert broker | {"epoch": 0} == {
+    load = dict.fromkeys(("cpu", "loop_lag_seconds", "overloaded"))
+    assert list(broker) == ["id", "address", "rack", "state", "controller", "epoch", "version", *load]
+    assert broker["cpu"] >= 0
+    assert broker | {"epoch": 0} | load == {
+        **load,
         "id": 1,
         "address": cli.bootstrap,
         "rack": "",
@@ -123,7 +126,17 @@ def test_brokers_are_exactly_the_objects_of_the_contract(cli: Cli) -> None:
         "version": millpond.__version__,
     }
     header, row = cli.text("cluster", "brokers").splitlines()
-    assert header.split() == ["ID", "ADDRESS", "RACK", "STATE", "CONTROLLER", "EPOCH", "VERSION"]
+    assert header.split() == [
+        "ID",
+        "ADDRESS",
+        "RACK",
+        "STATE",
+        "CONTROLLER",
+        "EPOCH",
+        "VERSION",
+        "CPU",
+        "LAG",
+    ]
     assert row.split()[:5] == ["1", cli.bootstrap, "-", "running", "yes"]
 
 

@@ -200,6 +200,7 @@ def test_a_cluster_gets_voters_loses_a_broker_and_balances_itself(start) -> None
     operator.send("orders", b"first")
     assert "orders" in operator.follow(recipe("monitoring.md", "cluster brokers"))
     assert "broker_joined" in operator.follow(recipe("monitoring.md", "cluster events"))
+    assert "BATCHES/S" in operator.follow(recipe("monitoring.md", "cluster clients"))
 
     operator.follow(recipe("scaling.md", "add-voter 4"))
     assert [broker.voter for broker in admin.brokers()] == [True] * 5

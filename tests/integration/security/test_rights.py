@@ -15,6 +15,7 @@ from millpond_broker.core.cluster.events import Event
 from tests.integration.security.calls import answer
 from tests.integration.security.secured import Secured
 from tests.support.served_broker import serving
+from tests.support.waiting import until
 
 
 @pytest.mark.everyday
@@ -192,3 +193,13 @@ async def test_cluster_events_show_only_the_topics_that_the_caller_may_see(clust
     assert await seen(cluster.admin) == [(2, "acme.orders", "payroll"), (1, "payroll")]
     assert await seen(shop) == await seen(shop, "orders") == [(1, "orders")]
     assert await seen(shop, "payroll") == await seen(await cluster.client("stranger")) == []
+
+
+async def test_only_callers_who_may_view_the_cluster_see_its_clients(cluster: Secured) -> None:
+    stranger = await cluster.client("stranger")
+
+    async def clients_seen_by(client: millpond.Client) -> tuple | None:
+        return (await client.admin.load(timeout=10)).brokers[0].clients
+
+    await until(lambda: clients_seen_by(cluster.admin))
+    assert await clients_seen_by(stranger) is None

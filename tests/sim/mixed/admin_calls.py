@@ -55,6 +55,7 @@ CHECKS: Final = (
     "transaction",
     "figures",
     "events",
+    "load",
     "access",
     "issuer",
     "rights",
@@ -214,6 +215,13 @@ class AdminCaller(Program):
                     before = change.old_leader, set(change.old_isr)
                     _check(f"the state of {key} before index {event.index}", before, state)
                 states[key] = event.index, (change.new_leader, set(change.new_isr))
+
+    async def _check_load(self, client: Client, _name: str) -> None:
+        load = await client.admin.load()
+        _check("brokers both measured and silent", {it.id for it in load.brokers} & set(load.silent), set())
+        for broker in load.brokers:
+            ids = [each.client_id for each in broker.clients or ()]
+            _check(f"the rows of broker {broker.id}'s clients", len(ids), len(set(ids)))
 
     async def _check_access(self, client: Client, name: str) -> None:
         admin = client.admin

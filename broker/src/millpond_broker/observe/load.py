@@ -20,7 +20,7 @@ OVERLOAD_LAG_SECONDS: Final = 0.1
 """Overload begins when two thirds of the last OVERLOAD_SAMPLES lags reach this, and ends when at most one
 third do. A pause of any length is a single sample."""
 NAMED_MAX: Final = 100
-"""How many client IDs are reported by name. The rest are counted together, since programs may generate IDs."""
+"""How many client IDs are reported by name. The rest are summed, since programs may generate IDs."""
 OTHERS: Final = "(others)"
 BYTES_PER_BATCH: Final = 32 << 10
 """When clients are ranked, this many bytes weigh as much as one batch or request."""

@@ -50,6 +50,7 @@ DOUBT_CHECKS: Final = 3600
 election has lost no records."""
 _WARNINGS: Final = (
     HealthProblemKind.ELECTION_IN_DOUBT,
+    HealthProblemKind.OVERLOADED,
     HealthProblemKind.DISK_LOW,
     HealthProblemKind.QUEUE_UNATTENDED,
     HealthProblemKind.DEAD_LETTERS_EXPIRE,

@@ -22,6 +22,7 @@ from millpond_broker.access.authorizer import Caller, EncodedImage
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX
+from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.cluster.internal_topics import topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_changes import changed_topics
@@ -170,7 +171,8 @@ class MetadataService:
         cluster.holds_feature_level = self._broker.options.feature_level_hold is not None
         if sees_cluster():
             for kind, partitions, text in self._broker.health_monitor.current:
-                cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
+                listed = cluster.warnings if kind is HealthProblemKind.OVERLOADED else cluster.troubles
+                listed.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
         return cluster
 
     def _cluster_message(

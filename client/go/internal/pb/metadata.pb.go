@@ -303,8 +303,11 @@ type ClusterMetadata struct {
 	// The cluster's feature level, never capped. Clients must accept a level that they do not know.
 	// 0: the responding broker is older, so use `exact_feature_level`.
 	CurrentFeatureLevel uint32 `protobuf:"varint,16,opt,name=current_feature_level,json=currentFeatureLevel,proto3" json:"current_feature_level,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// More problems of the responding broker, which do not make the cluster unhealthy. They are not in
+	// `troubles`, because older clients treat every kind that they do not know as a failure.
+	Warnings      []*Trouble `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterMetadata) Reset() {
@@ -447,6 +450,13 @@ func (x *ClusterMetadata) GetCurrentFeatureLevel() uint32 {
 		return x.CurrentFeatureLevel
 	}
 	return 0
+}
+
+func (x *ClusterMetadata) GetWarnings() []*Trouble {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 // One kind of problem on one broker.
@@ -902,7 +912,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x0fDescribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"'\n" +
 	"\fWatchRequest\x12\x17\n" +
-	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xe6\x04\n" +
+	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\x98\x05\n" +
 	"\x0fClusterMetadata\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -923,7 +933,8 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x06now_ms\x18\r \x01(\x03R\x05nowMs\x12.\n" +
 	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\x12.\n" +
 	"\x13exact_feature_level\x18\x0f \x01(\rR\x11exactFeatureLevel\x122\n" +
-	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevel\"Q\n" +
+	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevel\x120\n" +
+	"\bwarnings\x18\x11 \x03(\v2\x14.millpond.v1.TroubleR\bwarnings\"Q\n" +
 	"\aTrouble\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1e\n" +
@@ -1009,21 +1020,22 @@ var file_millpond_v1_metadata_proto_depIdxs = []int32{
 	8,  // 0: millpond.v1.ClusterMetadata.brokers:type_name -> millpond.v1.Broker
 	9,  // 1: millpond.v1.ClusterMetadata.topics:type_name -> millpond.v1.Topic
 	6,  // 2: millpond.v1.ClusterMetadata.troubles:type_name -> millpond.v1.Trouble
-	5,  // 3: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
-	0,  // 4: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
-	10, // 5: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
-	11, // 6: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
-	3,  // 7: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
-	4,  // 8: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
-	1,  // 9: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
-	5,  // 10: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
-	7,  // 11: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
-	2,  // 12: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
-	10, // [10:13] is the sub-list for method output_type
-	7,  // [7:10] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	6,  // 3: millpond.v1.ClusterMetadata.warnings:type_name -> millpond.v1.Trouble
+	5,  // 4: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
+	0,  // 5: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
+	10, // 6: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
+	11, // 7: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
+	3,  // 8: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
+	4,  // 9: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
+	1,  // 10: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
+	5,  // 11: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
+	7,  // 12: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
+	2,  // 13: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
+	11, // [11:14] is the sub-list for method output_type
+	8,  // [8:11] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_metadata_proto_init() }

@@ -220,6 +220,12 @@ class NotReady(str):
     __slots__ = ()
 
 
+class TimedOut(str):
+    """The reason for a broker that neither refused a request nor responded in time. It may be running."""
+
+    __slots__ = ()
+
+
 class NotTrusted(str):
     """A value of `ClusterUnavailable.tried`: why client and broker do not accept each other's encryption.
     Waiting does not help.

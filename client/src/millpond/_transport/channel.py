@@ -25,7 +25,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond import _system
-from millpond._core.cluster_view import Unreached, is_turned_away
+from millpond._core.cluster_view import TimedOut, Unreached, is_turned_away
 from millpond._runner import forks  # noqa: F401 - it takes the sockets of links from forked children
 from millpond._runtime import grpc_noise, process
 from millpond._streams.frame_socket import FrameSocket, connect, framed
@@ -535,7 +535,7 @@ async def read_within(call: Any, seconds: float | None) -> Any:
 _WRITE_FAILED: Final = "Internal error from Core"
 """gRPC's error text for a write that failed because the stream had just ended. It hides why it ended."""
 _NEVER_CONNECTED: Final = "failed to connect"
-_TIMED_OUT: Final = "connection timed out"
+_TIMED_OUT: Final = TimedOut("connection timed out")
 _SHORT_REASONS: Final = (
     ("http1.x server", Unreached.HTTP_PORT),
     ("failed parsing http/2", "something that does not speak gRPC answers there"),

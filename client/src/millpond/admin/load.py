@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from millpond._transport.admin.load import measure_load
 from millpond._transport.connection import Connection
-from millpond.v1 import activity_pb2 as pb
 from millpond.wire.as_dict import AsDict
 from millpond.wire.durations import Duration
 
@@ -65,25 +64,9 @@ class LoadAdmin:
             timeout: Seconds to wait for the brokers, which are all asked at once. Those that do not respond
                 in time are listed in `silent`. An overloaded broker can take several seconds.
         """
-        responses, silent = await measure_load(self._connection, self._connection.deadline(timeout))
-        return ClusterLoad(brokers=tuple(_broker_load(*each) for each in responses.items()), silent=silent)
-
-
-def _broker_load(broker_id: int, response: pb.MeasureLoadResponse) -> BrokerLoad:
-    clients = tuple(
-        ClientLoad(
-            client_id=each.client_id,
-            requests_per_second=round(each.requests / response.seconds, 1),
-            batches_per_second=round(each.batches_in / response.seconds, 1),
-            bytes_in_per_second=round(each.bytes_in / response.seconds, 1),
-            bytes_out_per_second=round(each.bytes_out / response.seconds, 1),
-        )
-        for each in response.clients
-    )
-    return BrokerLoad(
-        id=broker_id,
-        cpu=round(response.cpu, 3),
-        loop_lag_seconds=round(response.loop_lag_seconds, 4),
-        overloaded=response.overloaded,
-        clients=None if response.clients_hidden else clients,
-    )
+        measured, silent = await measure_load(self._connection, self._connection.deadline(timeout))
+        brokers = []
+        for broker_id, (fields, rows) in measured.items():
+            clients = None if rows is None else tuple(ClientLoad(**row) for row in rows)
+            brokers.append(BrokerLoad(id=broker_id, clients=clients, **fields))
+        return ClusterLoad(brokers=tuple(brokers), silent=silent)

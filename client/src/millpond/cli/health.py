@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from millpond._core.cluster_view import TimedOut
 from millpond._core.rebalance import is_left
 from millpond._core.refusals import explain_refusal
 from millpond._core.wording import duration
@@ -161,6 +162,8 @@ class _PartitionProblemKind:
     harmful: bool = True
     lacks_replicas: bool = False
     """Whether `do` asks to start brokers. If they are running, `_advice_to_see_logs` replaces it."""
+    lacks_leader: bool = False
+    """Whether `do` asks to start brokers that could lead."""
 
 
 _OF_PARTITIONS: Final = (
@@ -169,6 +172,7 @@ _OF_PARTITIONS: Final = (
         lambda placed: placed.is_offline,
         "without a leader, whose brokers are all down",
         "start these brokers; only they have the records. To see which: millpond topic describe TOPIC{b}",
+        lacks_leader=True,
     ),
     _PartitionProblemKind(
         "without_leader",
@@ -177,6 +181,7 @@ _OF_PARTITIONS: Final = (
         "start the brokers that were in sync last (ELR in: millpond topic describe TOPIC{b}). If their disks"
         " are lost: millpond cluster elect-leaders --topic TOPIC --partition P --unclean{b}; this loses"
         " records. If they run and report a damaged log, follow that advice instead",
+        lacks_leader=True,
     ),
     _PartitionProblemKind(
         "leader_silent",
@@ -242,18 +247,13 @@ def problems_of(status: ClusterStatus) -> list[Problem]:
         for topic, seen in zip(status.topics, seen_of(status), strict=True)
         for told, partition in zip(topic.partitions, seen.partitions, strict=True)
     ]
-    answering = {broker.id for broker in status.brokers} - status.silent.keys()
-    found = (_partition_problem(kind, placed, answering) for kind in _OF_PARTITIONS)
+    found = (_partition_problem(kind, placed, status) for kind in _OF_PARTITIONS)
     of_partitions = [problem for problem in found if problem is not None]
     if not status.current or _count_voters(status).are_few:
         harmful = [problem for problem in of_partitions if problem.harmful]
         of_partitions = [replace(problem, do=LATER) for problem in harmful]
     return [
-        *(
-            _missing_controller_problems(status.brokers)
-            if status.current
-            else [_stale_status_problem(status)]
-        ),
+        *(_missing_controller_problems(status) if status.current else [_stale_status_problem(status)]),
         *_broker_problems(status),
         *_problems_reported_by_brokers(status),
         *of_partitions,
@@ -285,7 +285,11 @@ def _retired_broker_problems(status: ClusterStatus) -> Iterable[Problem]:
             name="left",
             count=len(left),
             says=f"{counted(len(left), 'broker')} down, without a vote or a replica",
-            do="no action needed if it was removed on purpose; otherwise start it",
+            do=_unless_slow(
+                "no action needed if it was removed on purpose; otherwise start it",
+                (each.id for each in left),
+                status,
+            ),
             first=tuple(_describe_broker(each, None) for each in left[:NAMED_MAX]),
             harmful=False,
         )
@@ -351,6 +355,7 @@ def _stale_status_problem(status: ClusterStatus) -> Problem:
     if voters.are_few:
         do = f"start brokers until {voters.needed} of the {voters.known} voters run; now {voters.here} can be"
         do += " reached. The cluster then recovers by itself, with everything that was acknowledged"
+        do = _unless_slow(do, (each.id for each in status.brokers if each.voter), status)
     else:
         do = f"{voters.here} of {voters.known} voters can be reached; check the network between them (their"
         do += " ports for other brokers) and their logs"
@@ -371,12 +376,25 @@ def _stale_status_problem(status: ClusterStatus) -> Problem:
     )
 
 
-def _missing_controller_problems(brokers: Sequence[BrokerDescription]) -> list[Problem]:
-    if any(broker.controller for broker in brokers):
+def _missing_controller_problems(status: ClusterStatus) -> list[Problem]:
+    if any(broker.controller for broker in status.brokers):
         return []
     says = "no broker is the controller. Leaders cannot change, and topics cannot be created"
     do = "check again in some seconds; if there is still none, start brokers until most of the voters run"
+    do = _unless_slow(do, (each.id for each in status.brokers if each.voter), status)
     return [Problem(name="without_controller", count=1, says=says, do=do, first=())]
+
+
+def _unless_slow(advice: str, brokers: Iterable[int], status: ClusterStatus) -> str:
+    """Return advice about brokers that are down, corrected for those of `brokers` that only timed out."""
+    silent = status.silent.keys() & set(brokers)
+    slow = sorted(each for each in silent if isinstance(status.silent[each], TimedOut))
+    if not slow:
+        return advice
+    named = f"broker{'s' if len(slow) > 1 else ''} {', '.join(map(str, slow))}"
+    check = f"{named} timed out, and may be overloaded, paused or cut off. Check the process, its machine"
+    check += " and the network, and the load: millpond cluster clients{b}"
+    return check if len(slow) == len(silent) else f"{check}. For the other brokers only: {advice}"
 
 
 def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
@@ -396,12 +414,15 @@ def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
             why = {**silent, **not_ready}
             first = tuple(_describe_broker(each, why.get(each.id)) for each in found[:NAMED_MAX])
             says = f"{counted(len(found), 'broker')} {says}"
+            do = _unless_slow(do, (each.id for each in found), status)
             yield Problem(name=name, count=len(found), says=says, do=do, first=first)
 
+    absent = those(runs=False, is_heard=False)
+    may_run = not status.current or any(isinstance(silent[each.id], TimedOut) for each in absent)
     yield from problem(
         "not_running",
-        those(runs=False, is_heard=False),
-        "not running" if status.current else "not reached",
+        absent,
+        "not reached" if may_run else "not running",
         "start them: millpond broker --config FILE. Their logs say why they ended",
     )
     wait = "check again in some seconds; brokers that are down are then shown as such"
@@ -437,6 +458,13 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     "disk_reserve": (
         "whose disk is too full for new work",
         "let workers finish their jobs, which frees space; or enlarge the disk, or let topics keep less",
+    ),
+    "overloaded": (
+        "overloaded",
+        (
+            "find the busiest client: millpond cluster clients{b}. If CPU use is low, check for a CPU limit"
+            " or other programs on that machine"
+        ),
     ),
     "disk_low": ("running out of disk space", "enlarge the disk, or let topics keep less"),
     "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
@@ -519,6 +547,7 @@ _DUPLICATE_KIND: Final = "too_few_in_sync"
 _POSSIBLY_HARMLESS_KINDS: Final = (
     "address_unreachable",
     "election_in_doubt",
+    "overloaded",
     "disk_low",
     "queue_unattended",
     "dead_letters_expire",
@@ -529,8 +558,8 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
     "limit_near",
 )
 """The kinds that do not make the cluster unhealthy. For `address_unreachable`, clients may use another route
-than the broker itself does. For `election_in_doubt`, the leader may have all records. The others warn of
-something that has not happened yet.
+than the broker itself does. For `election_in_doubt`, the leader may have all records. An `overloaded` broker
+still serves. The others warn of something that has not happened yet.
 """
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
 """A prefix that is cut from a broker's text, since the problem's heading says the same. Behind mapped ports
@@ -570,17 +599,25 @@ def _advice_to_see_logs(brokers: set[int]) -> str:
 
 
 def _partition_problem(
-    kind: _PartitionProblemKind, placed: Sequence[_PartitionHealth], answering: set[int]
+    kind: _PartitionProblemKind, placed: Sequence[_PartitionHealth], status: ClusterStatus
 ) -> Problem | None:
     found = [each for each in placed if kind.is_so(each)]
     if not found:
         return None
     behind = set[int]().union(*(each.not_in_sync for each in found))
+    answering = {broker.id for broker in status.brokers} - status.silent.keys()
+    do = kind.do
+    if kind.lacks_replicas and behind <= answering:
+        do = _advice_to_see_logs(behind)
+    elif kind.lacks_replicas:
+        do = _unless_slow(do, behind, status)
+    elif kind.lacks_leader:
+        do = _unless_slow(do, {replica for each in found for replica in each.partition.replicas}, status)
     return Problem(
         name=kind.name,
         count=len(found),
         says=f"{counted(len(found), 'partition')} {kind.says}",
-        do=_advice_to_see_logs(behind) if kind.lacks_replicas and behind <= answering else kind.do,
+        do=do,
         first=tuple(each.name for each in found[:NAMED_MAX]),
         harmful=kind.harmful,
     )

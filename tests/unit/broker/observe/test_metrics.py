@@ -25,7 +25,7 @@ from millpond_broker.observe.metrics import (
 from millpond_broker.observe.recent_batches import BATCHES_MAX, RecentBatches, WrittenBatch
 
 COUNTERS = "batches_in records_in bytes_in batches_out bytes_out duplicates syncs sync_failures".split()
-OF_OTHERS = ("gauges", "recent", "refusals", "topics")
+OF_OTHERS = ("client_load", "process_load", "gauges", "recent", "refusals", "topics")
 """What gauges are made of, or nothing that is scraped."""
 HISTOGRAMS = "produce_seconds append_seconds sync_seconds fetch_read_seconds loop_lag_seconds".split()
 

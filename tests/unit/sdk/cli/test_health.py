@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from millpond._core.cluster_view import TimedOut
 from millpond._core.rebalance import limit
 from millpond.admin import BrokerDescription, ClusterStatus, PartitionDescription, TopicDescription, Trouble
 from millpond.cli import main as command
@@ -124,6 +125,28 @@ def test_brokers_that_do_not_run_and_a_missing_controller_come_first() -> None:
         "2 brokers not running: broker 2 (fenced, b2:7070: connection refused),"
         " broker 3 (stopping, b3:7070: connection refused)"
     )
+
+
+@pytest.mark.parametrize(
+    ("state", "unheard_seconds"), [("running", 0.2), ("fenced", 0.2), ("unreachable", 30)]
+)
+@pytest.mark.parametrize("away", [(3,), (2, 3)])
+def test_only_brokers_that_are_down_are_to_be_started(
+    away: tuple[int, ...], state: str, unheard_seconds: float
+) -> None:
+    found = brokers(*(state if number in away else "running" for number in (1, 2, 3)))
+    partitions = topic(
+        replace(WELL, isr=tuple({1, 2, 3} - set(away))),
+        replace(WELL, leader=None, isr=(), elr=(3,)),
+        replace(WELL, leader=None, replicas=(3,), isr=()),
+    )
+
+    def advice(why: str) -> str:
+        status = told(found, partitions, silent=dict.fromkeys(away, why), unheard_seconds=unheard_seconds)
+        return " ".join(problem.do for problem in problems_of(status))
+
+    assert "start " in advice(REFUSED)
+    assert "start " not in advice(TimedOut("late"))
 
 
 def test_health_problems_that_brokers_report_are_problems_of_the_cluster() -> None:

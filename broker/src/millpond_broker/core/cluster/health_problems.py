@@ -36,6 +36,7 @@ class HealthProblemKind(enum.StrEnum):
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
+    OVERLOADED = "overloaded"
     DISK_LOW = "disk_low"
     QUEUE_UNATTENDED = "queue_unattended"
     DEAD_LETTERS_EXPIRE = "dead_letters_expire"
@@ -84,6 +85,7 @@ _DESCRIPTIONS: Final[Mapping[HealthProblemKind, str]] = MappingProxyType(
         HealthProblemKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         HealthProblemKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         HealthProblemKind.CERTIFICATE: "the certificate needs attention",
+        HealthProblemKind.OVERLOADED: "requests are delayed",
         HealthProblemKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
         HealthProblemKind.DEAD_LETTERS_EXPIRE: "dead letters will soon be deleted",
         HealthProblemKind.GROUP_UNATTENDED: "a group with unread records has long had no members",

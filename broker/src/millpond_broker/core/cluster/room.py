@@ -25,6 +25,7 @@ LASTING: Final = frozenset(
         HealthProblemKind.TOO_FEW_IN_SYNC,
         HealthProblemKind.ADDRESS_UNREACHABLE,
         HealthProblemKind.CERTIFICATE,
+        HealthProblemKind.OVERLOADED,
         HealthProblemKind.DISK_LOW,
         HealthProblemKind.QUEUE_UNATTENDED,
         HealthProblemKind.DEAD_LETTERS_EXPIRE,

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from millpond._core.cluster_view import BrokerView, TopicView, Unreached
+from millpond._core.cluster_view import BrokerView, TimedOut, TopicView, Unreached
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import ReportedMetadata, is_behind, newest
 from millpond._transport.channel import NOTHING
@@ -104,9 +104,9 @@ async def survey(
         {key: answer.why for key, answer in without.items() if not answer.runs},
         {key: answer.why for key, answer in without.items() if answer.runs},
         {
-            key: tuple(Trouble(each.kind, each.text, each.partitions) for each in answer.troubles)
+            key: tuple(Trouble(each.kind, each.text, each.partitions) for each in listed)
             for key, answer in responses.items()
-            if answer.troubles
+            if (listed := (*answer.troubles, *answer.warnings))
         },
         feature_level_of(metadata) or None,
         tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),
@@ -136,9 +136,11 @@ async def _ask_broker(
             connection.link_to(broker.id, broker.address), METADATA, "Describe", NOTHING, seconds
         )
     except ClusterUnavailable as error:
-        return _NoMetadata(", ".join(error.tried.values()), runs=False)
+        why = ", ".join(error.tried.values())
+        has_timed_out = any(isinstance(each, TimedOut) for each in error.tried.values())
+        return _NoMetadata(TimedOut(why) if has_timed_out else why, runs=False)
     except OperationTimeout:
-        return _NoMetadata(f"no answer within {seconds:g} s", runs=False)
+        return _NoMetadata(TimedOut(f"no answer within {seconds:g} s"), runs=False)
     except UnsupportedFormat as error:  # something other than a broker answers there
         return _NoMetadata(str(error), runs=False)
     except BrokerNotReady as error:

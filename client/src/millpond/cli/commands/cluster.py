@@ -13,6 +13,7 @@ import click
 
 from millpond.cli import readers
 from millpond.cli.app import CommandGroup
+from millpond.cli.cluster_clients import clients
 from millpond.cli.cluster_events import events
 from millpond.cli.health import (
     Problem,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from millpond._core.rebalance import Move
     from millpond.admin import BrokerDescription, ClusterStatus, TopicDescription
     from millpond.admin.activity import FailingTask, Figures
+    from millpond.admin.load import BrokerLoad
     from millpond.admin.rebalance import Balancing
     from millpond.client import Client
     from millpond.mirror import MirrorStatus
@@ -63,20 +65,26 @@ def command() -> None:
     """
 
 
+command.add_command(clients)
 command.add_command(events)
 
 
 @command.command("brokers")
 @common
 def brokers(common: CommonOptions) -> None:
-    """List the brokers with their addresses and states.
+    """List the brokers with their addresses, states and load.
+
+    CPU is the share of one core, and LAG is the delay of the event loop, both over the last five seconds.
+    They are empty for a broker that does not respond within two seconds.
 
     Examples:
       millpond cluster brokers
       millpond cluster brokers -o json | jq -r .address
     """
+    loads: dict[int, BrokerLoad] = {}
 
     async def work(client: Client) -> ClusterStatus:
+        loads.update((each.id, each) for each in (await client.admin.load(timeout=MEASURE_SECONDS)).brokers)
         return await client.admin.status(brief=True)
 
     found = with_client(common, work)
@@ -84,11 +92,20 @@ def brokers(common: CommonOptions) -> None:
         say(here(f"millpond: {_stale_status_text(found)}; see: millpond cluster status{{b}}"))
     if common.as_objects:
         for broker in found.brokers:
-            common.print_object(broker.as_dict())
+            its = loads.get(broker.id)
+            fields = {name: its and getattr(its, name) for name in ("cpu", "loop_lag_seconds", "overloaded")}
+            common.print_object(broker.as_dict() | fields)
         return
-    columns = "ID ADDRESS RACK STATE CONTROLLER EPOCH VERSION".split()
-    rows = [broker.as_dict() | {"state": _state_of(broker)} for broker in found.brokers]
+    columns = "ID ADDRESS RACK STATE CONTROLLER EPOCH VERSION CPU LAG".split()
+    rows = [it.as_dict() | {"state": _state_of(it)} | _load_cells(loads.get(it.id)) for it in found.brokers]
     print_table(columns, [[row[column.lower()] for column in columns] for row in rows])
+
+
+def _load_cells(load: BrokerLoad | None) -> dict[str, str | None]:
+    if load is None:
+        return {"cpu": None, "lag": None}
+    note = " (overloaded)" if load.overloaded else ""
+    return {"cpu": f"{load.cpu:.0%}", "lag": f"{1000 * load.loop_lag_seconds:.0f}ms{note}"}
 
 
 def _state_of(broker: BrokerDescription) -> str:
@@ -116,8 +133,8 @@ def status(common: CommonOptions) -> None:
     in sync to accept writes with acks=all. Each broker is queried directly, with a two-second timeout.
     Without a reachable quorum of voters, the last known state is shown. The exit status is 0 even if the
     cluster is unhealthy, and 1 if no broker responds. The output also lists full queues, topics that rejected
-    writes in the last minute, tasks and queues that keep failing, lagging groups and queues, and any cluster
-    role, such as standby. None of these makes the cluster unhealthy.
+    writes in the last minute, tasks and queues that keep failing, lagging groups and queues, overloaded
+    brokers, and any cluster role, such as standby. None of these makes the cluster unhealthy.
 
     Examples:
       millpond cluster status

@@ -1,0 +1,90 @@
+"""A broker reports its load, and the traffic of each client ID."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+import millpond
+import millpond.sync
+from millpond import cli
+from millpond._transport.channel import NOTHING
+from millpond._transport.watch import METADATA
+from millpond_broker.observe.load import OVERLOAD_SAMPLES
+from millpond_broker.observe.metrics import render
+from tests.support.served_broker import Served, serving
+from tests.support.waiting import until
+
+HOSTILE = 'a"b\\\n\r\x1b[2J<b>' + "x" * 500
+
+
+@pytest.fixture
+async def own(tmp_path: Path) -> AsyncIterator[Served]:
+    async with serving(tmp_path) as served:
+        served.broker.metrics.gauges = served.broker.gauges
+        yield served
+
+
+def scraped(served: Served, name: str) -> dict[str, float]:
+    families = text_string_to_metric_families(render(served.broker.metrics)[2].decode())
+    samples = [each for family in families for each in family.samples]
+    return {it.labels["client_id"]: it.value for it in samples if it.name == f"millpond_client_{name}_total"}
+
+
+async def printed(served: Served, capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    assert await asyncio.to_thread(cli.main, ["cluster", *words, "-b", served.address]) == 0
+    return capsys.readouterr().out
+
+
+async def test_every_way_to_write_and_read_is_counted_for_its_client(own: Served) -> None:
+    def send(client_id: str, *, direct: bool) -> int:
+        client = millpond.sync.connect(own.address, client_id=client_id, direct=direct)
+        with client, client.producer() as producer:
+            for _ in range(60):
+                producer.send("t", b"x" * 1000)
+            return own.broker.metrics.direct_streams
+
+    async with millpond.connect(own.address, client_id="reader") as client:
+        await client.admin.create_topic("t", partitions=1)
+        assert not await asyncio.to_thread(send, "grpc", direct=False)
+        assert await asyncio.to_thread(send, "direct", direct=True)
+        async with client.consumer("t", start="beginning") as consumer:
+            await anext(consumer)
+    async with millpond.connect(own.address, client_id="table") as client:
+        await client.admin.create_topic("kv", partitions=1, config={"cleanup_policy": "compact"})
+        async with client.table("kv") as table:
+            await table.set(b"k", b"v")
+        await until(lambda: scraped(own, "batches_in").get("table"))
+    assert scraped(own, "batches_in") == {"grpc": 60, "direct": 60, "table": 1, "reader": 0, "(others)": 0}
+    assert min(scraped(own, "bytes_in")[name] for name in ("grpc", "direct")) > 60_000
+    assert scraped(own, "bytes_out")["reader"] > 1000
+
+
+async def test_a_client_id_is_plain_text(own: Served, capsys: pytest.CaptureFixture[str]) -> None:
+    async with millpond.connect(own.address, client_id=HOSTILE):
+        await until(lambda: HOSTILE[:200] in scraped(own, "requests"))
+    lines = (await printed(own, capsys, "clients")).split("\n")
+    assert all(line.isprintable() for line in lines)
+    assert sum(line.endswith("x" * 150) for line in lines) == 1
+    rows = map(json.loads, (await printed(own, capsys, "clients", "-o", "json")).splitlines())
+    assert HOSTILE[:200] in [row["client_id"] for row in rows]
+
+
+async def test_overload_is_only_a_warning(own: Served, capsys: pytest.CaptureFixture[str]) -> None:
+    for _ in range(OVERLOAD_SAMPLES):
+        own.broker.metrics.process_load.sample(0.4, 0.9)
+    await until(lambda: own.broker.health_monitor.current)
+    assert own.broker.readiness()[0]
+    status = json.loads(await printed(own, capsys, "status", "-o", "json"))
+    assert (status["healthy"], [each["problem"] for each in status["problems"]]) == (True, ["overloaded"])
+    row = json.loads(await printed(own, capsys, "brokers", "-o", "json"))
+    assert (row["cpu"], row["loop_lag_seconds"], row["overloaded"]) == (0.9, 0.4, True)
+    async with millpond.connect(own.address) as client:
+        link = client.connection.link_to(1, own.address)
+        described = await link.call(METADATA, "Describe", NOTHING, 10)
+    assert not described.troubles, "released clients would call the cluster unhealthy"
