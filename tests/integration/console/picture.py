@@ -89,6 +89,7 @@ def take_overview(cluster: LocalCluster, gateway: Gateway, console: Console, sec
         page = console.open("/")
         expect(page.locator("figure canvas")).to_have_count(4)
         expect(page.locator(".spinner")).to_have_count(0)
+        page.set_viewport_size({"width": 1280, "height": 920})
         page.screenshot(path=IMAGES / "console.png")
 
 
