@@ -20,6 +20,7 @@ from millpond_broker.observe.metrics import render
 from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 
+INDEXED = {"cleanup_policy": "compact", "key_index": "true"}
 HOSTILE = 'a"b\\\n\r\x1b[2J<b>' + "x" * 500
 
 
@@ -59,8 +60,13 @@ async def test_every_way_to_write_and_read_is_counted_for_its_client(own: Served
         await client.admin.create_topic("kv", partitions=1, config={"cleanup_policy": "compact"})
         async with client.table("kv") as table:
             await table.set(b"k", b"v")
-        await until(lambda: scraped(own, "batches_in").get("table"))
-    assert scraped(own, "batches_in") == {"grpc": 60, "direct": 60, "table": 1, "reader": 0, "(others)": 0}
+    async with millpond.connect(own.address, client_id="keys") as client:
+        await client.admin.create_topic("indexed", partitions=1, config=INDEXED)
+        async with client.table("indexed", lazy=True) as lazy:
+            await lazy.set(b"k", b"v")
+    await until(lambda: scraped(own, "batches_in").get("keys"))
+    batches = {"grpc": 60, "direct": 60, "table": 1, "keys": 1, "reader": 0, "(others)": 0}
+    assert scraped(own, "batches_in") == batches
     assert min(scraped(own, "bytes_in")[name] for name in ("grpc", "direct")) > 60_000
     assert scraped(own, "bytes_out")["reader"] > 1000
 

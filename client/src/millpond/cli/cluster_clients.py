@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from millpond.admin.load import ClusterLoad
     from millpond.client import Client
 
-WAIT_SECONDS: Final = 5.0
+WAIT_SECONDS: Final = 15.0
 """How long to wait for the brokers by default. The one that matters is overloaded, and responds late."""
 _COLUMNS: Final = ("BROKER", "REQUESTS/S", "BATCHES/S", "BYTES IN/S", "BYTES OUT/S", "CLIENT ID")
 """The client ID is last, so that a long one does not push the numbers off the screen."""
@@ -33,7 +33,8 @@ def clients(common: CommonOptions, limit: int | None) -> None:
 
     Rates cover the last five seconds. Clients with the same client ID share a row, and idle clients are left
     out. Kafka, MQTT and HTTP clients appear together as `millpond-gateway`. You need permission to view the
-    cluster. The exit status is 1 if no broker reports its clients.
+    cluster. The command waits up to 15 seconds for overloaded brokers. The exit status is 1 if no
+    broker reports its clients.
 
     Examples:
       millpond cluster clients

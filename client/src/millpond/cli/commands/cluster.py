@@ -75,7 +75,8 @@ def brokers(common: CommonOptions) -> None:
     """List the brokers with their addresses, states and load.
 
     CPU is the share of one core, and LAG is the delay of the event loop, both over the last five seconds.
-    They are empty for a broker that does not respond within two seconds.
+    They are empty for a broker that does not respond within two seconds, or --timeout if it is given. A
+    badly overloaded broker can need ten.
 
     Examples:
       millpond cluster brokers
@@ -84,7 +85,8 @@ def brokers(common: CommonOptions) -> None:
     loads: dict[int, BrokerLoad] = {}
 
     async def work(client: Client) -> ClusterStatus:
-        loads.update((each.id, each) for each in (await client.admin.load(timeout=MEASURE_SECONDS)).brokers)
+        load = await client.admin.load(timeout=common.timeout or MEASURE_SECONDS)
+        loads.update((each.id, each) for each in load.brokers)
         return await client.admin.status(brief=True)
 
     found = with_client(common, work)
