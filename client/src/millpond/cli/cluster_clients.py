@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from millpond.cli.app import Command
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 
@@ -19,7 +20,7 @@ _COLUMNS: Final = ("BROKER", "REQUESTS/S", "BATCHES/S", "BYTES IN/S", "BYTES OUT
 """The client ID is last, so that a long one does not push the numbers off the screen."""
 
 
-@click.command("clients")
+@click.command("clients", cls=Command)
 @click.option(
     "--limit",
     "-n",
@@ -29,7 +30,7 @@ _COLUMNS: Final = ("BROKER", "REQUESTS/S", "BATCHES/S", "BYTES IN/S", "BYTES OUT
 )
 @common
 def clients(common: CommonOptions, limit: int | None) -> None:
-    """List the clients that keep each broker busy, the busiest first.
+    """List the busiest clients of each broker.
 
     Rates cover the last five seconds. Clients with the same client ID share a row, and idle clients are left
     out. Kafka, MQTT and HTTP clients appear together as `millpond-gateway`. You need permission to view the

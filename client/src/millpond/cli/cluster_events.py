@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from millpond.cli.app import Command
 from millpond.cli.output import printable
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.wire.cluster_events import describe, describe_change
@@ -19,7 +20,7 @@ PARTITIONS_MAX: Final = 10_000
 """How many partitions of one event are listed with --partitions, or as JSON."""
 
 
-@click.command("events")
+@click.command("events", cls=Command)
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new events until Ctrl-C.")
 @click.option("--topic", metavar="NAME", help="Leave out the partitions of other topics.")
 @click.option(

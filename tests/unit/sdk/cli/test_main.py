@@ -99,6 +99,8 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "cluster status",
         "cluster wait",
         "cluster brokers",
+        "cluster clients",
+        "cluster events",
         "cluster elect-leaders",
         "cluster drain",
         "cluster forget",
