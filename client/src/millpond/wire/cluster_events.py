@@ -41,8 +41,8 @@ _REASONS: Final = {
     "broker_forgotten": "broker {broker} lost its data directory",
     "caught_up": "it caught up",
     "out_of_sync": "the leader found it out of sync",
-    "lagging": "it is connected to the leader, but does not keep up",
-    "disconnected": "it is not connected to the leader",
+    "lagging": "it fell behind {leader}: it is slow, or the link between them is failing",
+    "disconnected": "it has no connection to {leader}",
     "lost_records": "it lost records that it had acknowledged",
     "disk_stalled": "its disk is not responding",
     "disk_slow": "its disk is slow",
@@ -110,7 +110,8 @@ def describe(
         why = (
             _REASONS[reason].replace("broker {broker}", "it") if kind.startswith("isr") else _REASONS[reason]
         )
-        text += f" because {why.format(broker=broker)}"
+        leader = f"the leader, broker {partitions[0].old_leader}" if partitions else "the leader"
+        text += f" because {why.format(broker=broker, leader=leader)}"
     examples = [describe_change(kind, change) for change in partitions[:EXAMPLES_MAX]]
     if examples and count > len(examples):
         examples.append(f"{count - len(examples):,} more")
