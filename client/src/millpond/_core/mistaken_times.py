@@ -29,9 +29,7 @@ def stop_warning(stop: int, ends: Iterable[int]) -> str | None:
     """Return a warning if the offset `stop` is past all the end offsets and looks like a time."""
     if stop <= max(ends, default=0) or (time := time_resembling(stop)) is None:
         return None
-    return (
-        f"stop={stop} is an offset past the end, so everything is read; to stop at {time}, use a datetime"
-    )
+    return f"stop={stop} is an offset past the end, so everything is read; to stop at {time}, use a datetime"
 
 
 def time_resembling(offset: int) -> str | None:
