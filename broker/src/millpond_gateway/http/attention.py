@@ -249,7 +249,7 @@ def _cost_of(broker: Finding, *, is_alone: bool) -> str:
     sentences = (
         _capital(broker.cause).rstrip("."),
         harm and f"That leaves {', '.join(harm)}" + (", but writes and reads go on" if is_mild else ""),
-        "Start it, or read its log if it runs",
+        "If its process has exited, start it. Otherwise read its log",
     )
     return " ".join(f"{each}." for each in sentences if each)
 
@@ -264,6 +264,8 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
         # A broker that has stopped is not missed if it has neither a vote nor replicas.
         if (why or broker.state != "running") and (broker.voter or held or broker.state == "running"):
             what = "does not answer" if broker.id in status.silent else "does not serve clients"
+            if broker.id in status.silent and broker.state == "running" and status.current:
+                why = f"It is running, so it is overloaded (see Brokers, Clients) or unreachable: {why}"
             yield Finding("broker_down", "critical", f"Broker {broker.id} {what}.", why, 1, broker=broker.id)
         for each in status.troubles.get(broker.id, ()):
             text = f"Broker {broker.id} reports a problem: {each.kind.replace('_', ' ')}."
@@ -309,7 +311,8 @@ def _of_topic(topic: TopicFigures) -> Iterator[Finding]:
         yield finding("under_min_insync", "critical", text, explain_refusal("NOT_ENOUGH_REPLICAS"), count)
     if count := topic.under_replicated:
         text = f"{name} has {_counted(count, 'partition')} with replicas out of sync."
-        yield finding("under_replicated", "warning", text, "A broker is away, or is catching up.", count)
+        cause = "A broker is down, slow, cut off from the leader, or catching up. The events say which."
+        yield finding("under_replicated", "warning", text, cause, count)
     noun = "scheduled message" if app_of_queue(topic.owner) is None else "scheduled job"
     if count := topic.set_aside:
         text = f"{name} refuses {_counted(count, noun)}."

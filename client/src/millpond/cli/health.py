@@ -393,7 +393,7 @@ def _unless_slow(advice: str, brokers: Iterable[int], status: ClusterStatus) -> 
         return advice
     named = f"broker{'s' if len(slow) > 1 else ''} {', '.join(map(str, slow))}"
     check = f"{named} timed out, and may be overloaded, paused or cut off. Check the process, its machine"
-    check += " and the network, and the load: millpond cluster clients{b}"
+    check += " and the network: a paused broker logs nothing. For overload: millpond cluster clients{b}"
     return check if len(slow) == len(silent) else f"{check}. For the other brokers only: {advice}"
 
 
@@ -462,8 +462,8 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     "overloaded": (
         "overloaded",
         (
-            "find the busiest client: millpond cluster clients{b}. If CPU use is low, check for a CPU limit"
-            " or other programs on that machine"
+            "find the busiest client: millpond cluster clients{b}. If it leads most partitions, spread them:"
+            " millpond cluster rebalance{b}. If its CPU is below 80%, look for a CPU limit or other programs"
         ),
     ),
     "disk_low": ("running out of disk space", "enlarge the disk, or let topics keep less"),
@@ -514,7 +514,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     ),
     "peer_unreachable": (
         "that cannot connect to another broker",
-        "check the firewall and cluster.peer_advertise of that broker",
+        "restore the link between them: check the network, the firewall and cluster.peer_advertise",
     ),
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",
@@ -607,7 +607,10 @@ def _partition_problem(
     behind = set[int]().union(*(each.not_in_sync for each in found))
     answering = {broker.id for broker in status.brokers} - status.silent.keys()
     do = kind.do
-    if kind.lacks_replicas and behind <= answering:
+    is_link_cut = any(it.kind == "peer_unreachable" for each in status.troubles.values() for it in each)
+    if kind.lacks_replicas and behind <= answering and is_link_cut:
+        do = "restore the link between the brokers above; the replicas then catch up"
+    elif kind.lacks_replicas and behind <= answering:
         do = _advice_to_see_logs(behind)
     elif kind.lacks_replicas:
         do = _unless_slow(do, behind, status)

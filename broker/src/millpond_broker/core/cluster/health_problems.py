@@ -81,7 +81,7 @@ _DESCRIPTIONS: Final[Mapping[HealthProblemKind, str]] = MappingProxyType(
         HealthProblemKind.ELECTION_IN_DOUBT: "a leader of the last hour may lack acknowledged records",
         HealthProblemKind.DISK_SLOW: "the disk is far slower than those of the other brokers",
         HealthProblemKind.CLOCK: "the clock needs attention",
-        HealthProblemKind.PEER_UNREACHABLE: "the peer port of a running broker cannot be reached from here",
+        HealthProblemKind.PEER_UNREACHABLE: "it cannot connect to",
         HealthProblemKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         HealthProblemKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         HealthProblemKind.CERTIFICATE: "the certificate needs attention",
