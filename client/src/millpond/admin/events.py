@@ -65,12 +65,16 @@ class EventAdmin:
         """
         _check_counts(limit=limit, partitions_max=partitions_max)
         query = Query(0, max(limit, 1), partitions_max, topic)
+        cluster_id = self._connection.view.cluster_id
         events, index = await list_events(self._connection, query, self._connection.deadline(None))
         events = events[max(0, len(events) - limit) :]
         while True:
             for event in events:
                 yield event
             await asyncio.sleep(_POLL_SECONDS)
+            if self._connection.view.cluster_id != cluster_id:  # a replacement has its own indexes
+                yield ClusterEvent(index=index, time=None, kind="gap")
+                cluster_id, index = self._connection.view.cluster_id, 0
             try:
                 query = query._replace(after_index=index, limit=0)
                 events, index = await list_events(self._connection, query, self._connection.deadline(None))
