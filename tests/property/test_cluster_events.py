@@ -154,6 +154,22 @@ def test_a_move_and_a_restart_of_all_brokers():
     play(story)
 
 
+def test_a_single_broker_that_restarts_is_not_called_unreachable():
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("orders", partitions=1, replicas=1)
+        version = world.image.version
+        world.hosts[1].kill()
+        await asyncio.sleep(1)
+        world.hosts[1].start()
+        await within(30, lambda: world.is_whole() and world.image.brokers[1].epoch > version)
+        events = summary(await client.admin.events(topic="orders"))
+        assert {("broker_fenced", "restarted", 1, 0), ("partition_offline", "broker_fenced", 1, 1)} <= {
+            *events
+        }
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_broker_that_skips_more_changes_than_an_image_remembers_has_a_gap(monkeypatch):
     async def story(world: World, client: Client) -> None:
         await client.admin.create_topic("orders", partitions=3)

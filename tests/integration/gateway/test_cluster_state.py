@@ -77,7 +77,7 @@ def test_a_paused_broker_shows_as_fenced_and_lagging_and_a_lost_controller_as_st
         assert list(gateway.ok("GET", "/v1/cluster/load")["silent"]) == ["2"]
         events = gateway.ok("GET", "/v1/cluster/events?topic=orders")["events"]
         assert {"broker_fenced", "leader_elected"} <= {it["kind"] for it in events}
-        assert "leader_lost" not in {it["kind"] for it in events}
+        assert "partition_offline" not in {it["kind"] for it in events}
         assert events[0]["index"] > events[-1]["index"]
 
         cluster.resume(1)

@@ -264,7 +264,7 @@ class _ControllerTerm:
         incarnation = await self._incarnation_of(probe)
         self._sessions.probed(probe, incarnation, self._now_ms())
         if incarnation != probe.incarnation:
-            self.why_ended[probe.broker_id] = "unreachable"
+            self.why_ended[probe.broker_id] = "unreachable" if incarnation is None else "restarted"
             event(_log, logging.INFO, "broker_gone", broker=probe.broker_id, epoch=probe.broker_epoch)
             self._wake.set()
 

@@ -22,7 +22,7 @@ _KINDS: Final = {
     "voter_added": "broker {broker} became a voter",
     "voter_removed": "broker {broker} is no longer a voter",
     "leader_elected": "{partitions} got a new leader",
-    "leader_lost": "{partitions} went offline",
+    "partition_offline": "{partitions} went offline",
     "isr_shrunk": "broker {broker} left the ISR of {partitions}",
     "isr_expanded": "broker {broker} joined the ISR of {partitions}",
     "move_started": "{partitions} started moving",
@@ -33,6 +33,7 @@ _KINDS: Final = {
 _REASONS: Final = {
     "no_heartbeats": "its heartbeats stopped: it is frozen, overloaded or cut off",
     "unreachable": "the controller cannot reach it: it is down, frozen or cut off",
+    "restarted": "it has restarted",
     "stopped": "it has shut down",
     "broker_fenced": "broker {broker} was fenced",
     "broker_stopping": "broker {broker} is shutting down",
@@ -120,7 +121,7 @@ def describe(
 
 def describe_change(kind: str, change: PartitionChange) -> str:
     """Show the part of a partition's state that this kind of event changes."""
-    if kind.startswith("leader"):
+    if kind in ("leader_elected", "partition_offline"):
         what, old, new = "leader", [change.old_leader], [change.new_leader]
     elif kind.startswith("isr"):
         what, old, new = "ISR", [*sorted(change.old_isr)], [*sorted(change.new_isr)]

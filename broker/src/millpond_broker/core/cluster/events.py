@@ -73,7 +73,7 @@ def events_of(change: Change, time_ms: int, decisions: Decisions | None) -> list
             shown_name(topic), number, old.leader, new.leader, old.isr, new.isr, source, new.target
         )
         if old.leader != new.leader or (new.leader is not None and old.leader_epoch != new.leader_epoch):
-            kind = "leader_lost" if new.leader is None else "leader_elected"
+            kind = "partition_offline" if new.leader is None else "leader_elected"
             grouped[kind, cause, getattr(command, "broker_id", None)].append(entry)
         for replica in sorted(set(old.isr) - set(new.isr)):
             reason = cause or (decisions.why_left_isr(topic.topic_id, number, replica) if decisions else "")

@@ -2,7 +2,7 @@
 import { Badge, count, duration, exactTime, href, html, Loaded, Notice, Stats, useData } from "../frame/index.js";
 
 const EVENT_TONES = {
-  broker_fenced: "bad", leader_lost: "bad", isr_shrunk: "warn", broker_stopping: "warn", broker_joined: "good", isr_expanded: "good", gap: "gap quiet",
+  broker_fenced: "bad", partition_offline: "bad", isr_shrunk: "warn", broker_stopping: "warn", broker_joined: "good", isr_expanded: "good", gap: "gap quiet",
 };
 
 export const BrokerState = ({ state }) => html`<${Badge} tone=${state === "running" ? "good" : "bad"}>${state.replace("_", " ")}<//>`;
