@@ -69,7 +69,7 @@ class PartitionChange(NamedTuple):
     old_isr: tuple[int, ...]
     new_isr: tuple[int, ...]
     old_replicas: tuple[int, ...]
-    """The replicas before the event. For a move, the replicas that it starts from."""
+    """The replicas before the event. For a move, its source; for a cancelled move, its former target."""
     new_replicas: tuple[int, ...]
     """The replicas after the event. For a move, its target."""
 

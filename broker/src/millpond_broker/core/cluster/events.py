@@ -81,7 +81,8 @@ def events_of(change: Change, time_ms: int, decisions: Decisions | None) -> list
         for replica in sorted(set(new.isr) - set(old.isr)):
             grouped["isr_expanded", cause or "caught_up", replica].append(entry)
         if kind := _move_event(old, new):
-            grouped[kind, "", None].append(entry)
+            is_cancelled = kind == "move_cancelled"
+            grouped[kind, "", None].append(entry._replace(old_replicas=old.target) if is_cancelled else entry)
     return [
         Event(change.after.version, time_ms, *key, tuple(sorted(entries, key=_order)), decisions is not None)
         for key, entries in grouped.items()
