@@ -51,8 +51,10 @@ def _config(service: dict[str, Any]) -> Config:
     """As the broker in it reads it."""
     image = {"MILLPOND_BROKER__DATA_DIR": "/var/lib/millpond", "MILLPOND_HTTP__LISTEN": "0.0.0.0:7072"}
     assert all(f"{name}={value}" in (IMAGE / "Dockerfile").read_text() for name, value in image.items())
-    assert all(isinstance(value, str) for value in service["environment"].values()), "compose v1 wants text"
-    return load(None, image | service["environment"], {})
+    # Compose passes a variable without a value only if the shell has it.
+    environment = {name: value for name, value in service["environment"].items() if value is not None}
+    assert all(isinstance(value, str) for value in environment.values()), "compose v1 wants text"
+    return load(None, image | environment, {})
 
 
 def test_the_compose_file_has_three_brokers_and_a_gateway_and_works_with_both_generations() -> None:

@@ -115,6 +115,7 @@ def outcome(encode: Any, value: object) -> bytes | str:
     return result if isinstance(result, bytes) else result[0]
 
 
+@pytest.mark.filterwarnings("ignore::millpond.SerializationWarning")  # some drawn models change their values
 def test_encoding_has_the_same_outcome_as_the_full_round_trip():
     outcomes = []
     for seed in range(20 * len(LEAVES)):

@@ -10,7 +10,8 @@ from millpond_broker.rpc.peers.log import KINDS_MAX, SECONDS_BETWEEN, PeerLog
 
 
 def fields(caplog: pytest.LogCaptureFixture) -> list[dict[str, object]]:
-    return [vars(record)["millpond_fields"] for record in caplog.records]
+    logged = [vars(record)["millpond_fields"] for record in caplog.records]
+    return [{name: value for name, value in each.items() if name != "message"} for each in logged]
 
 
 def test_each_kind_of_peer_refusal_is_logged_once_a_minute(
