@@ -67,7 +67,8 @@ class EventRecorder:
         for each in events:
             if each.decided_here:
                 self._count(each)
-                _log_event(each)
+                # A broker without peers has no failovers, only restarts.
+                _log_event(each, logging.DEBUG if self._metadata.streams is None else logging.INFO)
 
     def _is_first_live(self, change: Change) -> bool:
         """Whether this process caused a change: its own registration, or its claim to be the controller."""
@@ -91,7 +92,7 @@ class EventRecorder:
             yield "isr_expansions_total", labels, self._isr_changes["isr_expanded", replica]
 
 
-def _log_event(each: Event) -> None:
+def _log_event(each: Event, level: int) -> None:
     kind, reason, broker, partitions = each.kind, each.reason, each.broker, each.partitions
     fields = {"index": each.index, "reason": reason, "broker": broker}
     is_summarized = len(partitions) > LINES_MAX
@@ -101,8 +102,8 @@ def _log_event(each: Event) -> None:
             topics = Counter(change.topic for change in partitions)
             summary = {"partitions": len(partitions), "topics": dict(islice(topics.items(), TOPICS_MAX))}
         message = describe(kind, reason, broker, partitions, len(partitions))
-        event(_log, logging.INFO, kind, message=message, **fields, **summary)
-    level = logging.DEBUG if is_summarized else logging.INFO
+        event(_log, level, kind, message=message, **fields, **summary)
+    level = logging.DEBUG if is_summarized else level
     for change in partitions if _log.isEnabledFor(level) else ():
         message = describe(kind, reason, broker, [change], 1)
         event(_log, level, kind, message=message, **fields, **change._asdict())
