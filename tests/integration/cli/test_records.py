@@ -300,9 +300,12 @@ def test_yaml_has_the_same_objects_as_json(cli: Cli) -> None:
         ["consume", topic],
         ["topic", "describe", topic],
         ["topic", "list"],
-        ["cluster", "brokers"],
     ):
         assert list(yaml.safe_load_all(cli.text(*words, "-o", "yaml"))) == cli.json(*words)
+    (as_yaml,) = yaml.safe_load_all(cli.text("cluster", "brokers", "-o", "yaml"))
+    (as_json,) = cli.json("cluster", "brokers")
+    assert as_yaml.keys() == as_json.keys()
+    assert as_yaml | {name: as_json[name] for name in ("cpu", "loop_lag_seconds")} == as_json
 
 
 def test_records_can_have_a_priority_and_a_time_to_live(cli: Cli) -> None:

@@ -155,13 +155,19 @@ def test_callers_see_the_state_of_their_own_topics_and_clients_need_a_permission
     gateway, admin, anna, bert = guarded
     for caller, topic in ((admin, "secret"), (anna, "jobs")):
         gateway.ok("POST", "/v1/topics", {"name": topic, "exist_ok": True}, **caller)
-    hers = sum(len(it["partitions"]) for it in gateway.ok("GET", "/v1/topics", **anna)["topics"])
-    for caller, partitions in ((anna, hers), (bert, 0)):
-        state = gateway.ok("GET", "/v1/cluster/state", **caller)
-        assert (state["partitions"], state["brokers"][0]["leaders"]) == (partitions, partitions)
+
+    def counts() -> list[int]:
+        states = [gateway.ok("GET", "/v1/cluster/state", **caller) for caller in (admin, anna, bert)]
+        assert all(state["partitions"] == state["brokers"][0]["leaders"] for state in states)
+        return [state["partitions"] for state in states]
+
+    before = counts()  # everyone sees the internal topics, which other tests may have created
+    for caller, topic, partitions in ((admin, "payroll", 5), (anna, "parcels", 2)):
+        gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": partitions}, **caller)
+    block_until(lambda: [now - then for now, then in zip(counts(), before, strict=True)] == [7, 2, 0])
+    for caller in anna, bert:
         assert gateway.call("GET", "/v1/topics/secret/partitions", **caller).status == 404
         assert gateway.ok("GET", "/v1/cluster/load", **caller)["brokers"][0]["clients"] is None
-    assert gateway.ok("GET", "/v1/cluster/state", **admin)["partitions"] > hers > 0
     assert gateway.ok("GET", "/v1/topics/jobs/partitions", **anna)["partitions"][0]["leader"] == 1
     block_until(lambda: gateway.ok("GET", "/v1/cluster/load", **admin)["brokers"][0]["clients"])
     assert len(gateway.ok("GET", "/v1/cluster/load?clients=1", **admin)["brokers"][0]["clients"]) == 1
