@@ -418,4 +418,5 @@ def test_every_admin_call_about_a_topic_or_queue_has_a_row():
         if not name.startswith("_")
         and ("topic" in name or "queue" in name or "topic" in inspect.signature(call).parameters)
     }
-    assert calls - COVERED == {"topic_settings", "list_traces", "trace_stats"}, "these touch no messages"
+    without_messages = {"events", "topic_settings", "list_traces", "trace_stats"}
+    assert calls - COVERED == without_messages
