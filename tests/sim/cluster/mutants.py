@@ -232,7 +232,7 @@ def _outage_outlasts_the_delivery_timeout(simulated: Run) -> None:
         world.run(3.0)
         for broker in world.hosts:
             world.network.cut(producer.host_id, broker)
-        world.run(producer._delivery_seconds - 0.5)
+        world.run(producer.delivery_seconds - 0.5)
         for broker in world.hosts:
             world.network.break_between(producer.host_id, broker)
         world.run(0.6)

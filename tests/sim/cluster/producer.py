@@ -52,7 +52,7 @@ class ProducerProcess(SdkProcess):
         self._history = history
         self._acks = acks
         self._every_seconds = every_seconds
-        self._delivery_seconds = delivery_seconds
+        self.delivery_seconds = delivery_seconds
         self._topics = topics
         self.on_acknowledged: Callable[[Key, int, Acks, str], None] = lambda *_told: None
         """Told (partition, exclusive end offset, acks, what) of each acknowledgement, when it is heard of."""
@@ -76,7 +76,7 @@ class ProducerProcess(SdkProcess):
             "batch_bytes": random.choice((100, 1000, 262_144)),
             "buffer_bytes": random.choice((4 << 10, 1 << 20)),
             "max_in_flight": random.choice((1, 2, 5, 5)),
-            "delivery_timeout": self._delivery_seconds,
+            "delivery_timeout": self.delivery_seconds,
         }
         producer = await client.producer(**options)
         async with asyncio.TaskGroup() as tasks:
