@@ -35,7 +35,7 @@ from tests.sim.mixed.context import RunContext
 STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
     MetadataImage: {
         "version cluster_id feature_level voters controller_id controller_epoch brokers": "of its machines",
-        "next_producer_id proposers agreed_at_ms balancing role": "of its own work",
+        "next_producer_id proposers agreed_at_ms balancing role history": "of its own work",
         "topics topic_ids summary": "topics are compared by name",
     },
     AccessImage: {"has_withdrawals": "a restore takes that for true in any cluster that was a standby"},
