@@ -15,7 +15,16 @@ from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import health_problems, play, values_of
 
 CONTAINERS = (dict, list, set, tuple, deque)
-CACHES = ("Arrivals", "LatestBatches", "RecentBatches", "TopicSummary", "Uptime", "Log")
+CACHES = (
+    "EventBuffer",
+    "History",
+    "Arrivals",
+    "LatestBatches",
+    "RecentBatches",
+    "TopicSummary",
+    "Uptime",
+    "Log",
+)
 """These fill up to bounds of their own. A log also has objects for its segments, which are counted apart."""
 
 
