@@ -17,10 +17,10 @@ def batch(count, created_at, error=None, parts=None):
 
 def test_records_are_counted_with_their_times_and_errors():
     counters = Counters()
-    counters.settled(batch(90, 0.0), 0.004)
-    counters.settled(batch(10, 0.0), 0.3)
+    counters.settled([batch(90, 0.0)], 0.004)
+    counters.settled([batch(10, 0.0)], 0.3)
     lost = batch(2, 0.0, UnknownTopic(topic="t"))
-    counters.settled(batch(3, 0.0, parts=[lost, batch(1, 0.0)]), 100.0)
+    counters.settled([batch(3, 0.0, parts=[lost, batch(1, 0.0)])], 100.0)
     found = stats_of(counters, 'a "client"')
     assert (found.records_sent, found.send_errors) == (101, {"UNKNOWN_TOPIC": 2})
     assert (found.send_time(0.5), found.send_time(0.95), found.send_time(1.0)) == (0.005, 0.5, float("inf"))

@@ -29,15 +29,18 @@ class Counters:
         self.outcomes: Counter[str] = Counter()
         """Messages of work queues, by outcome."""
 
-    def settled(self, batch: PendingBatch, now: float) -> None:
-        """Count a batch that was acknowledged or has failed. Its latency is that of its first record."""
-        if batch.parts is not None:
-            for part in batch.parts:
-                self.settled(part, now)
-        elif batch.error is not None:
-            self.send_errors[batch.error.code] += batch.count
-        else:
-            self.sent(batch.count, max(0.0, now - batch.created_at))
+    def settled(self, batches: list[PendingBatch], now: float) -> None:
+        """Count batches that were acknowledged or have failed. Each has the latency of its first record."""
+        records_by_tick: dict[float, int] = {}
+        for batch in batches:
+            if batch.parts is not None:
+                self.settled(batch.parts, now)
+            elif batch.error is not None:
+                self.send_errors[batch.error.code] += batch.count
+            else:
+                records_by_tick[batch.created_at] = records_by_tick.get(batch.created_at, 0) + batch.count
+        for created_at, records in records_by_tick.items():
+            self.sent(records, now - created_at if now > created_at else 0.0)
 
     def sent(self, records: int, seconds: float) -> None:
         """Count records that were acknowledged after this time."""

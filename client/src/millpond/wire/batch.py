@@ -26,7 +26,6 @@ from millpond.wire.header import (
     CHECKED_LAYOUT,
     CRC_START,
     HEADER_BYTES,
-    LAYOUT,
     LENGTH_END,
     MAGIC_COLUMNS,
     NO_PRODUCER_ID,
@@ -42,7 +41,10 @@ BODY_SIZE: Final = struct.Struct("<I")
 """The size of the uncompressed body, which stands between the header and the body."""
 BODY_BYTES_MAX: Final = 64 << 20
 """The largest uncompressed body that a decoder accepts, which bounds the memory that one batch takes."""
-
+_UNCHECKED_LAYOUT: Final = struct.Struct(">qiibI")
+"""The header before CHECKED_LAYOUT: base offset, batch length, leader epoch, magic and checksum."""
+_EMPTY_LENGTH: Final = HEADER_BYTES - LENGTH_END + BODY_SIZE.size
+"""The `batch_length` of a batch without its body."""
 
 MESSAGE_BATCHES_MAX: Final = 1000
 """The limit of batches in one message of a produce stream. Brokers refuse more."""
@@ -66,6 +68,12 @@ class Producer(NamedTuple):
 
 
 ANONYMOUS: Final = Producer()
+ProducerFields = tuple[int, int, int]
+"""A `Producer`, or its fields as a plain tuple."""
+RecordColumns = tuple[
+    Sequence[bytes | None], Sequence[bytes | None] | None, Sequence[Headers] | None, Sequence[int] | int
+]
+"""The values, keys, headers and timestamps of records, as `encode_batch` takes them."""
 
 
 class DecodedBatch(NamedTuple):
@@ -118,6 +126,15 @@ def encode_batch(
     decoders would refuse. `is_transactional`: the batch belongs to the transaction that the id and epoch of
     its producer name.
     """
+    data = pack_batch((values, keys, headers, timestamps), codec, producer, is_transactional=is_transactional)
+    return Batch(parse_header(data), data)
+
+
+def pack_batch(
+    records: RecordColumns, codec: Codec, producer: ProducerFields, *, is_transactional: bool = False
+) -> bytes:
+    """Like `encode_batch`, for a caller that needs only the bytes."""
+    values, keys, headers, timestamps = records
     count = len(values)
     assert 1 <= count <= RECORDS_MAX, "a batch has at least one record, and no more than decoders accept"
     if isinstance(timestamps, int):
@@ -138,20 +155,17 @@ def encode_batch(
     flags, body = encode_columns((values, keys, headers, deltas, None))
     if is_transactional:
         flags |= Attributes.TRANSACTIONAL
-    block_bytes = body_bytes = len(body)
+    body_bytes = len(body)
     if body_bytes > BODY_BYTES_MAX:
         raise RecordTooLarge(size_bytes=body_bytes, limit_bytes=BODY_BYTES_MAX)
-    if codec is not Codec.NONE and len(block := compress(codec, body)) < body_bytes:
-        flags = flags | codec
+    if codec and len(block := compress(codec, body)) < body_bytes:
+        flags |= codec
         body = block
-        block_bytes = len(block)
-    # The fields of `BatchHeader`, from the attributes on.
-    checked = (flags, count - 1, base, latest, *producer, count)
-    size = BODY_SIZE.pack(body_bytes)
-    crc = crc32c(body, crc32c(CHECKED_LAYOUT.pack(*checked) + size))
-    # The fields before the attributes: base offset, batch length, leader epoch, magic and checksum.
-    fields = (0, HEADER_BYTES - LENGTH_END + BODY_SIZE.size + block_bytes, -1, MAGIC_COLUMNS, crc, *checked)
-    return Batch(tuple.__new__(BatchHeader, fields), LAYOUT.pack(*fields) + size + body)
+    producer_id, epoch, sequence = producer
+    checked = CHECKED_LAYOUT.pack(flags, count - 1, base, latest, producer_id, epoch, sequence, count)
+    checked += BODY_SIZE.pack(body_bytes)
+    crc = crc32c(body, crc32c(checked))
+    return _UNCHECKED_LAYOUT.pack(0, _EMPTY_LENGTH + len(body), -1, MAGIC_COLUMNS, crc) + checked + body
 
 
 def seal(header: BatchHeader, *parts: bytes | memoryview) -> Batch:

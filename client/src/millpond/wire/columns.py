@@ -17,7 +17,7 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from io import BytesIO
 from itertools import accumulate, chain
 from operator import countOf
@@ -127,24 +127,24 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
         if len(keys) == 1 and type(key := keys[0]) is bytes:
             return _WITH_KEYS, _TWO_LENGTHS.pack(len(value), len(key)) + key + value
     flags = Attributes.COLUMNS
-    lengths, null_values, value_blobs = _encode_lengths("values", values)
-    head = [lengths]
-    nulls: list[bytes] = []
-    blobs: list[bytes] = []
+    items: Sequence[Any] = values
     if keys is not None:
         assert len(keys) == len(values), "a key for each value"
-        lengths, null_keys, key_blobs = _encode_lengths("keys", keys)
-        head.append(lengths)
-        blobs += key_blobs
-        flags |= Attributes.KEYS
-        if null_keys:
-            nulls.append(_encode_null_bitmap(keys))
+        items = [*values, *keys]
+        flags = _WITH_KEYS
+    nulls: list[bytes] = []
+    if countOf(map(type, items), bytes) < len(items):
+        if _has_nulls("values", values):
+            nulls.append(_encode_null_bitmap(values))
+            flags |= Attributes.NULL_VALUES
+        if keys is not None and _has_nulls("keys", keys):
+            nulls.insert(0, _encode_null_bitmap(keys))
             flags |= Attributes.NULL_KEYS
-    if null_values:
-        nulls.append(_encode_null_bitmap(values))
-        flags |= Attributes.NULL_VALUES
-    blobs += value_blobs
-    head += nulls
+        items = [item or b"" for item in items]
+    head = [_pack_lengths(items), *nulls]
+    blobs: list[Any] = [*(keys or ()), *values]
+    if nulls:
+        blobs = list(filter(None, blobs))
     if headers is not None:
         assert len(headers) == len(values), "headers for each value"
         pairs = [each.multi_items() for each in headers]
@@ -379,16 +379,12 @@ def locate_columns(flags: int, count: int, body: bytes) -> Layout:
     return Layout._make((*lengths, timestamp_deltas, offset_deltas, *starts))
 
 
-def _encode_lengths(what: str, column: Sequence[Any]) -> tuple[bytes, bool, Iterable[bytes]]:
-    """Return the encoded lengths of a column, whether any item is None, and the bytes to join."""
-    if countOf(map(type, column), bytes) == len(column):
-        return _pack_lengths(column), False, column
+def _has_nulls(what: str, column: Sequence[Any]) -> bool:
+    """Whether any item of a column is None. Raises TypeError for one that is neither bytes nor None."""
     kinds = set(map(type, column))
-    if has_nulls := NoneType in kinds:
-        column = [b"" if item is None else item for item in column]
     if others := kinds - {bytes, NoneType}:  # a str would otherwise fail later, with a less helpful error
         raise TypeError(f"{what} must be bytes or None, not {min(kind.__name__ for kind in others)}")
-    return _pack_lengths(column), has_nulls, column
+    return NoneType in kinds
 
 
 def _encode_null_bitmap(column: Sequence[bytes | None]) -> bytes:

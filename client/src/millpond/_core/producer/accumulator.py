@@ -176,6 +176,8 @@ class Accumulator:
         """
         self.active: dict[PartitionQueue, None] = {}
         """Queues with unsettled batches."""
+        self.filled: dict[PartitionQueue, None] = {}
+        """Queues that got records, or closed a batch, since the last `Sender.place_new`."""
         self.queues: dict[tuple[bytes, int, int], PartitionQueue] = {}
         """By topic id, partition, and 0 or the number of a queue with an idempotency key."""
         self.has_choice = False
@@ -185,8 +187,11 @@ class Accumulator:
         sender replaces the mapping at each change, so `is` detects a change.
         """
         self.tally = UnawaitedFailures()
-        self.on_settled: Callable[[PendingBatch], None] = _ignore_batch
-        """Called after a batch is settled and its bytes are free."""
+        self.on_settled: Callable[[list[PendingBatch]], None] = _ignore_batches
+        """Called after batches are settled and their bytes are free: once for all batches of a response."""
+        self.is_in_response = False
+        """Set while the sender handles a response. It calls `report_settled` afterwards."""
+        self._unreported: list[PendingBatch] = []
         self.check_waiter: Callable[[], None] = _check_nothing
         """Raises if the caller cannot wait for a batch, for example in another event loop."""
         self.now = 0.0
@@ -194,8 +199,8 @@ class Accumulator:
         self.now_ms = 0
         self._begin_tick = begin_tick
         self._in_tick = False
-        self._hot: dict[TopicIntake, None] = {}
-        """The topics that have hot batches."""
+        self.hot_topics: dict[TopicIntake, None] = {}
+        """The topics that got records since they were last cooled."""
         self._number = 0
         self._keyed_queues = 0
         """How many queues with an idempotency key were created. It numbers them."""
@@ -223,20 +228,18 @@ class Accumulator:
     def end_tick(self) -> None:
         """End the tick and return unused leases."""
         self._in_tick = False
-        if self._hot:
-            self.cool()
+        self.cool()
 
     def cool(self) -> None:
         """Return the unused leases of all hot batches. No batch is hot afterwards."""
-        if not self._hot:
+        if not self.hot_topics:
             return
-        for topic in list(self._hot):
+        for topic in list(self.hot_topics):
             topic._cool()  # noqa: SLF001 - a public name would be part of `BoundTopic`
-        self._hot = {}
+        self.hot_topics = {}
 
-    def lease(self, topic: TopicIntake, batch: PendingBatch, size_bytes: int) -> None:
-        """Lease room for the records to come. The topic is cooled with the others."""
-        self._hot[topic] = None
+    def lease(self, batch: PendingBatch, size_bytes: int) -> None:
+        """Lease room for the records to come. The batch's topic must be in `hot_topics`."""
         # If an interrupt comes before the batch knows of its lease, `recount` finds the missing bytes.
         self.free_bytes -= size_bytes
         batch.leased += size_bytes
@@ -252,7 +255,7 @@ class Accumulator:
     @property
     def used_bytes(self) -> int:
         """Bytes of the buffer in use, without unused leases. Any thread may read this, without the lock."""
-        hot = {batch for topic in self._hot.copy() for batch in topic._hot.copy().values()}  # noqa: SLF001 - as in `cool`
+        hot = {batch for topic in self.hot_topics.copy() for batch in topic._hot.copy().values()}  # noqa: SLF001 - as in `cool`
         return max(0, self.options.buffer_bytes - self.free_bytes - sum(batch.left for batch in hot))
 
     def recount(self) -> None:
@@ -394,14 +397,14 @@ class Accumulator:
         """Create an empty batch. Its delivery timeout begins now."""
         self._number += 1
         batch = PendingBatch(queue, self._number, self.now, self.now + self.options.delivery_timeout)
-        batch.patience_s = patience_s
         queue.filled_at = batch.number
         if patience_s < math.inf:
+            batch.patience_s = patience_s
             self.has_choice = True
-        if self.has_choice and self._hot:
+        if self.has_choice and self.hot_topics:
             self.cool()  # the next record of each batch has to update its `filled_at`
         self.unsettled[batch.number] = batch
-        self.active[queue] = None
+        self.active[queue] = self.filled[queue] = None
         return batch
 
     def is_quiet(self, topic: TopicView, partition: int) -> bool:
@@ -453,27 +456,37 @@ class Accumulator:
             if error is not None:
                 self.tally.add(batch)
             assert root.parts is not None, "a root has parts"
-            if all(part.settled for part in root.parts):
-                first_error = next((part.error for part in root.parts if part.error is not None), None)
-                self._settle_and_free(root, -1, first_error)
-            return
-        if error is not None:
+            if not all(part.settled for part in root.parts):
+                return
+            error = next((part.error for part in root.parts if part.error is not None), None)
+            batch = root
+            base_offset = -1
+        elif error is not None:
             self.tally.add(batch)
-        self._settle_and_free(batch, base_offset, error)
-
-    def _settle_and_free(self, batch: PendingBatch, base_offset: int, error: MillpondError | None) -> None:
         leased = batch.leased
-        batch.leased = 0
-        batch.left = 0
+        batch.leased = batch.left = 0
+        self.free_bytes += leased
         del self.unsettled[batch.number]
         batch.settle(base_offset, error)
-        self.give_room(leased)
-        self.on_settled(batch)
+        self._unreported.append(batch)
+        if not self.is_in_response:
+            self.report_settled()
+
+    def report_settled(self) -> None:
+        """Grant the room of newly settled batches to waiters, and pass the batches to `on_settled`."""
+        self.is_in_response = False
+        assert self.free_bytes <= self.options.buffer_bytes, "nothing is given back twice"
+        if self._waiters:
+            self.grant()
+        batches = self._unreported
+        self._unreported = []
+        self.on_settled(batches)
 
     def forget(self, queue: PartitionQueue) -> None:
         """Remove the empty queue of a partition that no longer exists."""
         assert queue.idle, "only an empty queue is removed"
         self.active.pop(queue, None)
+        self.filled.pop(queue, None)
         self.queues.pop((queue.topic_id, queue.partition, queue.number), None)
 
 
@@ -481,7 +494,7 @@ def _check_nothing() -> None:
     return
 
 
-def _ignore_batch(_: PendingBatch) -> None:
+def _ignore_batches(_: list[PendingBatch]) -> None:
     return
 
 
@@ -492,12 +505,14 @@ class TopicIntake:
         self.accumulator = accumulator
         self.view = view
         self.place_key = view.key_placer
+        self._can_move = False
+        """Whether the topic has several partitions, so that a batch can move to another."""
         self.hot: PendingBatch | None = None
         """The hot batch for records that may go to any partition."""
         self._hot: dict[int | None, PendingBatch] = {}
         """All hot batches by partition, with `hot` under None."""
         self._is_checked = False
-        """Whether records can skip `_check` until the batches are cooled."""
+        """Whether `_check` has passed in this tick, and nobody waits for room. Cooling resets it."""
         self._checks_each_record = False
         self._ready_type: type[bytes] | None = bytes
         """The type of keys and values that `record` returns unchanged, if there is one."""
@@ -525,6 +540,7 @@ class TopicIntake:
         """Apply new metadata of this topic, or of a new topic with the same name."""
         self.view = topic
         self.place_key = topic.key_placer
+        self._can_move = len(topic.partitions) > 1
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
         self._batch_bytes = min(
             self.accumulator.options.batch_bytes, batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES
@@ -632,7 +648,8 @@ class TopicIntake:
         if batch is not None and (left := batch.left - size) >= 0:
             batch.left = left
         else:
-            size = self.measure(value, key, headers)  # checks the limits, which no lease exceeds
+            if size > self.record_bytes_max or size > self.accumulator.free_bytes:
+                self.measure(value, key, headers)  # checks the limits, which no lease exceeds
             batch = self._reserve(number, size, patience_of(partition, number), granted_bytes)
             if batch is None:
                 raise NoRoomError((value, key, headers, timestamp))
@@ -648,27 +665,30 @@ class TopicIntake:
     ) -> PendingBatch | None:
         """Take room for a record in the buffer and in an open batch. Returns None if the buffer has none."""
         accumulator = self.accumulator
-        accumulator.tick()
+        if not self._is_checked:
+            accumulator.tick()
         assert granted_bytes in (None, 0, size), "the record uses exactly the room that it waited for"
         batch = self._open_batch(number, size, patience_s)
-        if batch.left:
-            accumulator.return_lease(batch)
         if not (granted_bytes or accumulator.take_room(size)):
             if not batch:
                 batch.queue.discard(batch)
             return None
         batch.leased += size
+        if not self._is_checked:
+            if accumulator.crowded:
+                return batch
+            accumulator.hot_topics[self] = None
+            self._is_checked = not self._checks_each_record
         # A sender that awaits each record never adds a second one, and would lease room in vain. Records that
         # find a hot batch do not raise its patience, so that has to suffice already.
-        if batch.fields and (number is None or batch.patience_s == math.inf) and not accumulator.crowded:
+        if batch.fields and (number is None or batch.patience_s == math.inf):
             share_bytes = accumulator.free_bytes // len(self.view.partitions)
             accumulator.lease(
-                self, batch, min(self._batch_bytes - batch.leased, self.record_bytes_max, share_bytes)
+                batch, min(self._batch_bytes - batch.leased, self.record_bytes_max, share_bytes)
             )
             self._hot[number] = batch
             if number is None:
                 self.hot = batch
-            self._is_checked = not self._checks_each_record
         return batch
 
     def _cool(self) -> None:
@@ -691,18 +711,17 @@ class TopicIntake:
                     self.accumulator.cool()
                     queue.close_open()
         if (batch := queue.open) is None:
-            batch = queue.open = self._new_batch(queue, patience_s)
-        elif self.accumulator.has_choice:
+            batch = queue.open = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
+            return batch
+        self.accumulator.filled[queue] = None
+        if batch.left:
+            self.accumulator.return_lease(batch)
+        if self.accumulator.has_choice:
             # A batch is as patient as its most patient record, so one record with a key pins it.
             batch.filled_at = queue.filled_at = self.accumulator.last_number
             if patience_s > batch.patience_s:  # noqa: PLR1730 - saves a call
                 batch.patience_s = patience_s
         return batch
-
-    def _new_batch(self, queue: PartitionQueue, patience_s: float) -> PendingBatch:
-        if len(self.view.partitions) <= 1:
-            patience_s = math.inf  # there is no other partition to move to
-        return self.accumulator.new_batch(queue, patience_s)
 
     def _fits(self, batch: PendingBatch | None, size: int) -> bool:
         """Whether an open batch, if any, accepts a record of `size`. An empty batch accepts any record."""
@@ -716,6 +735,7 @@ class TopicIntake:
         """Close a queue's open batch. The next record without a key can go to another partition."""
         if queue.open is not None:
             self.accumulator.return_lease(queue.open)
+            self.accumulator.filled[queue] = None
             queue.close_open()
         if self._sticky is queue:
             self._sticky = None
@@ -793,7 +813,7 @@ class TopicIntake:
         """Add records as a closed batch at the end of the queue. The caller has taken the room already."""
         self.accumulator.tick()
         self.close(queue)
-        batch = self._new_batch(queue, patience_s)
+        batch = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
         batch.columns = columns
         batch.leased = size_bytes
         batch.close()

@@ -29,6 +29,7 @@ OVERLAP_SECONDS: Final = 0.005
 OVERLAP_SHARE: Final = 1 / 6
 """While the broker keeps up, the gate holds for OVERLAP_SECONDS, or this share of the fastest response time
 if that is longer. More frequent requests would use up a partition's batches in flight early in a round trip.
+The broker is *behind* if its responses take that much longer than the fastest one.
 """
 HOLD_FACTOR: Final = 4
 """How many typical response times the gate holds while the broker is behind."""
@@ -38,11 +39,6 @@ PARTITION_SECONDS_MAX: Final = 1.0
 """How long a batch waits for the previous batch of its partition while the broker is behind."""
 TIMEOUT_SHARE: Final = 0.1
 """The share of its delivery timeout for which a batch may wait."""
-BEHIND_FACTOR: Final = 1.125
-BEHIND_SECONDS: Final = 0.004
-"""A broker is behind if responses take longer than BEHIND_FACTOR times the fastest one, plus this. The
-factor is small, because even the fastest response may have waited for a busy broker.
-"""
 SMOOTHING: Final = 0.25
 """The weight of the latest response time in the typical one."""
 SMALL_BYTES: Final = 16 << 10
@@ -61,13 +57,12 @@ class Backpressure:
         """The first attempt's id and the time of each request, oldest first. Bounded by batches in flight."""
         self._gate = 0, 0.0
         """The gate's entry in `_pending`."""
-        self.sent_at = 0.0
+        self._sent_at = 0.0
         """The time of the latest request."""
         self._fastest_s = math.inf
         self._typical_s = 0.0
-        self.is_behind = False
-        """Whether the broker is behind. No batch above `holds_after` is then exempt from waiting."""
-        self.holds_after: float = math.inf
+        self._is_behind = False
+        self._holds_after: float = math.inf
         """Batches with a higher number wait for the gate. Infinite if there is no gate."""
         self._holds_until = math.inf
         """When the gate stops holding if no response arrives."""
@@ -75,42 +70,43 @@ class Backpressure:
     def sent(self, first_attempt: int, exempt_up_to: int, now: float) -> None:
         """Record a request, after `update`. Batches up to the number `exempt_up_to` do not wait for it."""
         self._pending.append((first_attempt, now))
-        self.sent_at = now
-        if self.holds_after == math.inf:
+        self._sent_at = now
+        if self._holds_after == math.inf:
             self._gate = first_attempt, now
-            self.holds_after = exempt_up_to
+            self._holds_after = exempt_up_to
 
-    def responded(self, batch: PendingBatch, now: float, *, is_acknowledged: bool) -> None:
+    def responded(self, last_attempt: int, now: float, *, is_acknowledged: bool) -> None:
         """Record a response. Rejections are not timed, because they do not wait for replication."""
-        if is_acknowledged:
-            batch.queue.hold_s = max(HOLD_FACTOR * (now - batch.sent_at), HOLD_SECONDS_MIN)
         pending = self._pending
         sent_at = None
-        while pending and pending[0][0] <= batch.attempt:
+        while pending and pending[0][0] <= last_attempt:
             _, sent_at = pending.popleft()
         if sent_at is not None and is_acknowledged:
             took_s = now - sent_at
             self._fastest_s = min(self._fastest_s, took_s)
             # The sample is capped, so that a single stall does not lengthen later waits much.
-            self._typical_s += SMOOTHING * (min(took_s, 2 * self._hold_s()) - self._typical_s)
+            self._typical_s += SMOOTHING * (min(took_s, 2 * _hold_s(self._typical_s)) - self._typical_s)
 
-    def update(self, now: float, *, is_idle: bool) -> None:
-        """Work out which batches wait now. `is_idle`: the session expects no response."""
+    def update(self, now: float, *, is_idle: bool) -> bool:
+        """Work out which batches wait now, and return whether any may. `is_idle`: no response is expected."""
         if is_idle:
             self._pending.clear()
         if not self._pending:
-            self.holds_after = math.inf
-            self.is_behind = False
-            return
+            self._holds_after = math.inf
+            self._is_behind = False
+            return False
         oldest_attempt, oldest_at = self._pending[0]
         latency_s = max(self._typical_s, now - oldest_at)
         is_untimed = self._fastest_s == math.inf
-        self.is_behind = is_untimed or latency_s > BEHIND_FACTOR * self._fastest_s + BEHIND_SECONDS
-        hold_s = self._hold_s() if self.is_behind else max(OVERLAP_SECONDS, OVERLAP_SHARE * self._fastest_s)
+        hold_s = max(OVERLAP_SECONDS, OVERLAP_SHARE * self._fastest_s)
+        self._is_behind = is_untimed or latency_s > self._fastest_s + hold_s
+        if self._is_behind:
+            hold_s = _hold_s(self._typical_s)
         gate_attempt, gate_at = self._gate
         self._holds_until = gate_at + hold_s
         if gate_attempt < oldest_attempt or now >= self._holds_until:
-            self.holds_after = math.inf
+            self._holds_after = math.inf
+        return True
 
     def due_at(self, batch: PendingBatch) -> float:
         """When to send or reconsider an open batch if no response arrives, as of the last `update`."""
@@ -118,22 +114,23 @@ class Backpressure:
         if self._gate_holds(batch):
             due_at = self._holds_until
             if not queue.in_flight:
-                due_at = min(due_at, self.sent_at + queue.hold_s)
-        elif self.is_behind and queue.in_flight:
+                due_at = min(due_at, self._sent_at + _hold_s(queue.response_s))
+        elif self._is_behind and queue.in_flight:
             due_at = batch.created_at + PARTITION_SECONDS_MAX
         else:
             return -math.inf
         return min(due_at, batch.created_at + TIMEOUT_SHARE * (batch.deadline - batch.created_at))
 
     def _gate_holds(self, batch: PendingBatch) -> bool:
-        if batch.number <= self.holds_after:
+        if batch.number <= self._holds_after:
             return False
-        if self.is_behind:
+        if self._is_behind:
             return True
         if self._fastest_s >= FAR_SECONDS and not batch.queue.in_flight:
             return len(self._pending) >= FAR_REQUESTS
         # A large batch may be in transit while the broker processes one request.
         return len(self._pending) > 1 or batch.size_bytes < SMALL_BYTES
 
-    def _hold_s(self) -> float:
-        return min(max(HOLD_FACTOR * self._typical_s, HOLD_SECONDS_MIN), HOLD_SECONDS_MAX)
+
+def _hold_s(response_s: float) -> float:
+    return min(max(HOLD_FACTOR * response_s, HOLD_SECONDS_MIN), HOLD_SECONDS_MAX)

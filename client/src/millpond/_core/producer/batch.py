@@ -19,10 +19,10 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from millpond.wire.batch import Batch, Producer, decode_batch, encode_batch, seal
+from millpond.wire.batch import ANONYMOUS, RecordColumns, decode_batch, pack_batch, parse_batch, seal
 from millpond.wire.compression import Codec
 from millpond.wire.errors import DeliveryTimeout, MillpondError, NotLeader, Outcome, caused
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.header import HEADER_BYTES, parse_header
 from millpond.wire.record import NO_HEADERS, Headers
 
 if TYPE_CHECKING:
@@ -84,45 +84,42 @@ class BatchState(enum.Enum):
     """Given up, with no attempt in flight."""
 
 
+# Before Python 3.12, looking up an enum's member takes as long as three calls.
+OPEN, READY, SENT, WAITING, RESEQUENCE, ACKED, GIVEN_UP = BatchState
+
+
 class PendingBatch:
     """One batch of a partition queue, and the result that its records' senders wait for."""
 
-    __slots__ = (
-        "acked_base_offset",
-        "acked_epoch",
-        "attempt",
-        "base_sequence",
-        "claims",
-        "columns",
-        "count",
-        "created_at",
-        "deadline",
-        "encoded",
-        "error",
-        "fields",
-        "filled_at",
-        "indexes",
-        "last_error",
-        "leased",
-        "left",
-        "number",
-        "parts",
-        "patience_s",
-        "places",
-        "position",
-        "queue",
-        "refusal",
-        "reported",
-        "root",
-        "sent_at",
-        "separations",
-        "settled",
-        "state",
-        "tally",
-        "times",
-        "unknown",
-        "waiters",
-    )
+    # Most batches never set these fields.
+    position: Position | None = None
+    """Set if the batch was adopted from the fast path. The batch may be in the log under this producer id
+    and sequence number, and so must keep them.
+    """
+    unknown = False
+    """Whether some attempt may be in the log, or may still get there. Never reset (rule 8)."""
+    last_error: MillpondError | None = None
+    """The error of the last attempt."""
+    acked_epoch = 0
+    """The leader epoch in which the batch was acknowledged. Only set while `Sender.acked_in` is kept."""
+    reported = False
+    """Whether `send_many` awaits the whole batch. That counts as a claim of every record."""
+    tally: UnawaitedFailures | None = None
+    """Once the batch has failed: the counter that includes its unclaimed records."""
+    refusal: MillpondError | None = None
+    """The error with which the broker refused some of the records, until the batch is split."""
+    separations = 0
+    """How often the batch, or a part of it, was halved because a refusal named no record."""
+    parts: list[PendingBatch] | None = None
+    """After a split (see `separating`), the batches that carry the records. This batch is settled once
+    all its parts are.
+    """
+    places: dict[int, tuple[PendingBatch, int]]
+    """After a split, each record's part and its index in that part, by original index."""
+    root: PendingBatch | None = None
+    """The original batch, if this is a part of one. Deliveries refer to the original."""
+    indexes: Sequence[int] = ()
+    """The indexes of this part's records in the original batch."""
 
     def __init__(self, queue: PartitionQueue, number: int, created_at: float, deadline: float) -> None:
         self.queue = queue
@@ -133,7 +130,7 @@ class PendingBatch:
         """When the delivery timeout of its first record ends."""
         self.sent_at = created_at
         """The time of the latest attempt."""
-        self.state = BatchState.OPEN
+        self.state = OPEN
         self.patience_s = math.inf
         """How long the batch waits for an avoided broker before it may move to another partition even behind
         records that were sent later (see `diverting`). Infinite if the batch must stay in its partition.
@@ -156,50 +153,22 @@ class PendingBatch:
         """The records of a batch that got them all at once: from `send_many`, the fast path, or a split."""
         self.count = 0
         """The number of records, once the batch is closed."""
-        self.encoded: Batch | None = None
+        self.encoded: bytes | None = None
         self.base_sequence = -1
         """The sequence number of the first record; -1 while the batch has none."""
-        self.position: Position | None = None
-        """Set if the batch was adopted from the fast path. The batch may be in the log under this producer id
-        and sequence number, and so must keep them.
-        """
         self.attempt = 0
         """The id of the latest attempt. 0: it was never sent."""
-        self.unknown = False
-        """Whether some attempt may be in the log, or may still get there. Never reset (rule 8)."""
-        self.last_error: MillpondError | None = None
-        """The error of the last attempt."""
         self.settled = False
         self.acked_base_offset = -1
         """The offset of the first record; -1 unless a broker has acknowledged this batch."""
-        self.acked_epoch = 0
-        """The leader epoch in which the batch was acknowledged. Only set while `Sender.acked_in` is kept."""
         self.error: MillpondError | None = None
         self.waiters: dict[Callable[[], None], None] = {}
         """Callbacks that are called once, when the batch is settled."""
         self.claims: dict[int, int] = {}
         """By record index: how many callers await the record, or have received its result."""
-        self.reported = False
-        """Whether `send_many` awaits the whole batch. That counts as a claim of every record."""
-        self.tally: UnawaitedFailures | None = None
-        """Once the batch has failed: the counter that includes its unclaimed records."""
-        self.refusal: MillpondError | None = None
-        """The error with which the broker refused some of the records, until the batch is split."""
-        self.separations = 0
-        """How often the batch, or a part of it, was halved because a refusal named no record."""
-        self.parts: list[PendingBatch] | None = None
-        """After a split (see `separating`), the batches that carry the records. This batch is settled once
-        all its parts are.
-        """
-        self.places: dict[int, tuple[PendingBatch, int]] = {}
-        """After a split, each record's part and its index in that part, by original index."""
-        self.root: PendingBatch | None = None
-        """The original batch, if this is a part of one. Deliveries refer to the original."""
-        self.indexes: list[int] = []
-        """The indexes of this part's records in the original batch."""
 
     def __len__(self) -> int:
-        if self.state is not BatchState.OPEN:
+        if self.state is not OPEN:
             return self.count
         return len(self.fields) // RECORD_FIELDS
 
@@ -223,7 +192,7 @@ class PendingBatch:
         if queue.broker is None or self.settled:
             return ""
         leader = f"broker {queue.broker}, the leader of {queue.topic}-{queue.partition}"
-        if self.state is BatchState.SENT:
+        if self.state is SENT:
             return f"{leader}, has not answered"
         again = " again" if self.unknown else ""
         return f"still waiting to send{again} to {leader}"
@@ -238,18 +207,18 @@ class PendingBatch:
 
     def close(self) -> None:
         """Accept no more records."""
-        assert self.state is BatchState.OPEN, "a batch is closed once"
+        assert self.state is OPEN, "a batch is closed once"
         self.left = 0
         self.count = len(self.fields) // RECORD_FIELDS if self.columns is None else len(self.columns.values)
-        self.state = BatchState.READY
+        self.state = READY
 
     # --- separating ---------------------------------------------------------------------------------------
 
     def records(self) -> Columns:
         """Return the records, decoding them if the batch is encoded already."""
         if self.encoded is None:
-            return self._columns()
-        decoded = decode_batch(self.encoded)
+            return Columns(*self._columns())
+        decoded = decode_batch(parse_batch(self.encoded))
         return Columns(decoded.values, decoded.keys, decoded.headers, decoded.timestamps)
 
     def replace_by(self, parts: list[PendingBatch]) -> None:
@@ -258,6 +227,8 @@ class PendingBatch:
         If this batch is a part itself, the new parts take its place in the original batch.
         """
         root = self.root or self
+        if root.parts is None:
+            root.places = {}
         root.parts = [part for part in root.parts or () if part is not self] + parts
         for part in parts:
             root.places.update({index: (part, at) for at, index in enumerate(part.indexes)})
@@ -273,50 +244,43 @@ class PendingBatch:
 
     # --- encoding ---------------------------------------------------------------------------------------
 
-    def encode(self, codec: Codec, producer: Producer, *, is_transactional: bool = False) -> Batch:
-        """Return the encoded batch, with this position in the producer's sequence."""
-        assert self.count > 0, "an empty batch is not sent"
+    def encode(self, codec: Codec, *, is_transactional: bool = False) -> bytes:
+        """Return the encoded batch, with its queue's identity and its current sequence number."""
+        producer_id, epoch = self.queue.identity or (ANONYMOUS.producer_id, ANONYMOUS.epoch)
         if self.encoded is None:
-            columns = self._columns()
-            self.times = columns.timestamps
-            self.encoded = encode_batch(
-                columns.values,
-                columns.timestamps,
-                keys=columns.keys,
-                headers=columns.headers,
-                codec=codec,
-                producer=producer,
-                is_transactional=is_transactional,
-            )
+            _, _, _, self.times = columns = self._columns()
+            producer = producer_id, epoch, self.base_sequence
+            self.encoded = pack_batch(columns, codec, producer, is_transactional=is_transactional)
             self.fields = []
             self.columns = None
-        elif _producer_of(self.encoded) != producer:
-            # The batch was renumbered since its last attempt. Only its header and checksum change.
-            header, data = self.encoded
-            changed = header._replace(
-                producer_id=producer.producer_id,
-                producer_epoch=producer.epoch,
-                base_sequence=producer.base_sequence,
-            )
-            self.encoded = seal(changed, memoryview(data)[HEADER_BYTES:])
+            return self.encoded
+        previous = parse_header(self.encoded)
+        header = previous._replace(
+            producer_id=producer_id, producer_epoch=epoch, base_sequence=self.base_sequence
+        )
+        if header != previous:  # the batch was renumbered since its last attempt
+            self.encoded = bytes(seal(header, memoryview(self.encoded)[HEADER_BYTES:]).data)
         return self.encoded
 
-    def _columns(self) -> Columns:
+    def _columns(self) -> RecordColumns:
         """Return the records of a batch that is not encoded yet. A column without content is None."""
         if self.columns is not None:
             return self.columns
         fields = self.fields
+        if self.count == 1:
+            value, key, headers, timestamp = fields
+            has_headers = headers is not NO_HEADERS and headers
+            return (value,), None if key is None else (key,), (headers,) if has_headers else None, timestamp
         keys = fields[1::RECORD_FIELDS]
         headers = fields[2::RECORD_FIELDS]
         times = fields[3::RECORD_FIELDS]
         count = len(times)
-        columns = (
+        return (
             fields[::RECORD_FIELDS],
             None if keys[0] is None and keys.count(None) == count else keys,
             None if headers == [NO_HEADERS] * count else headers,  # stops at the first difference
             times[0] if times[0] == times[-1] and times.count(times[0]) == count else times,
         )
-        return tuple.__new__(Columns, columns)  # saves a call
 
     def timestamps(self) -> Sequence[int]:
         """The timestamps of all records. Only after encoding."""
@@ -339,10 +303,10 @@ class PendingBatch:
         self.fields = []
         self.columns = None
         self.encoded = None
-        waiters = self.waiters
-        self.waiters = {}
-        for wake in waiters:
-            wake()
+        if waiters := self.waiters:
+            self.waiters = {}
+            for wake in waiters:
+                wake()
 
     def ack(self, index: int) -> Ack:
         """Return the acknowledgement of one record, or raise a copy of the batch's error.
@@ -424,11 +388,6 @@ class UnawaitedFailures:
         error = next(unclaimed, self._first[0]).error
         assert error is not None, "only failed batches are added"
         return copy_of(error)
-
-
-def _producer_of(batch: Batch) -> Producer:
-    header = batch.header
-    return Producer(header.producer_id, header.producer_epoch, header.base_sequence)
 
 
 def copy_of(error: MillpondError) -> MillpondError:

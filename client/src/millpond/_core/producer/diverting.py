@@ -37,7 +37,7 @@ def divert(accumulator: Accumulator, view: ClusterView, now: float) -> list[Part
             continue
         keeps_order = target.filled_at < batch.number
         if keeps_order or now - avoided_since >= batch.patience_s:
-            accumulator.active[target] = sources[source] = None
+            accumulator.active[target] = accumulator.filled[target] = sources[source] = None
             _move(batch, target)
     return list(sources)
 

@@ -34,9 +34,17 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from millpond._core.producer.batch import BatchState, PendingBatch
+from millpond._core.producer.batch import (
+    ACKED,
+    GIVEN_UP,
+    OPEN,
+    READY,
+    RESEQUENCE,
+    SENT,
+    WAITING,
+    PendingBatch,
+)
 from millpond._core.producer.separating import is_separable, separate
-from millpond.wire.batch import Producer
 from millpond.wire.errors import (
     BrokerNotReady,
     DeliveryTimeout,
@@ -108,8 +116,8 @@ class PartitionQueue:
         """The partition epoch in the latest metadata."""
         self.not_before = 0.0
         """The earliest time of the next attempt."""
-        self.hold_s = math.inf
-        """The longest wait for other partitions' responses; see `backpressure`."""
+        self.response_s = math.inf
+        """How long the latest acknowledgement took; see `backpressure`."""
         self.failures = 0
         """The number of consecutive pauses after refusals. It lengthens the next pause."""
         self.last_error: MillpondError | None = None
@@ -121,7 +129,7 @@ class PartitionQueue:
     @property
     def busy(self) -> bool:
         """Whether an attempt is in flight."""
-        return any(batch.state is BatchState.SENT for batch in self.in_flight)
+        return any(batch.state is SENT for batch in self.in_flight)
 
     @property
     def idle(self) -> bool:
@@ -143,6 +151,13 @@ class PartitionQueue:
         while self.ready and self.ready[0].settled:
             self.ready.popleft()
         return bool(self.ready)
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether a batch waits for its first attempt, or for another one."""
+        if self.open is not None or self.has_ready:
+            return True
+        return any(batch.state is WAITING for batch in self.in_flight)
 
     def close_open(self) -> None:
         """Close the open batch, if there is one."""
@@ -170,7 +185,7 @@ class PartitionQueue:
         batches.
         """
         batch = self.open
-        if batch is not None and batch.state is not BatchState.OPEN:
+        if batch is not None and batch.state is not OPEN:
             if batch not in self.ready and not batch.settled:
                 self.ready.append(batch)
             self.open = None
@@ -181,7 +196,7 @@ class PartitionQueue:
     def next_retry(self) -> PendingBatch | None:
         """Return the first batch that waits to be sent again, or None if none may be sent now."""
         for batch in self.in_flight:
-            if batch.state is BatchState.WAITING:
+            if batch.state is WAITING:
                 must_wait = not self.confirmed and self.busy  # invariant 3
                 return None if must_wait else batch
         return None
@@ -192,7 +207,7 @@ class PartitionQueue:
             return False
         if not self.in_flight:
             return True
-        if any(batch.state is BatchState.WAITING for batch in self.in_flight):
+        if any(batch.state is WAITING for batch in self.in_flight):
             return False
         if self.confirmed or self.identity is None:
             return len(self.in_flight) < in_flight_max
@@ -222,31 +237,27 @@ class PartitionQueue:
         return batch
 
     def sequence(self, batch: PendingBatch) -> None:
-        """Assign a sequence number to the next ready batch. The caller must then send it at once."""
+        """Assign a sequence number to the next batch, closing it if it is open. The caller must send it."""
+        if not self.ready:
+            self.close_open()
         assert self.ready[0] is batch, "batches are sequenced in order"
         assert not self.holed, "no new batch follows a hole"
         assert len(self.in_flight) < IN_FLIGHT_MAX, "the broker remembers five"
         # In this order, `repair` can complete what an interrupt leaves unfinished.
-        batch.state = BatchState.WAITING
+        batch.state = WAITING
         if self.identity is not None:
             batch.base_sequence = self.next_sequence
             self.next_sequence = (self.next_sequence + batch.count) % SEQUENCE_MODULUS
         self.in_flight.append(batch)
         self.ready.popleft()
 
-    def producer(self, batch: PendingBatch) -> Producer:
-        """The producer fields of a batch's header."""
-        if self.identity is None:
-            return Producer()
-        return Producer(self.identity.producer_id, self.identity.epoch, batch.base_sequence)
-
     def sent(self, batch: PendingBatch, attempt: int) -> None:
         """Record that an attempt was sent."""
-        assert batch.state is BatchState.WAITING, "one attempt at a time"
+        assert batch.state is WAITING, "one attempt at a time"
         assert batch is self.in_flight[0] or all(
-            other.state is not BatchState.WAITING for other in self._batches_before(batch)
+            other.state is not WAITING for other in self._batches_before(batch)
         ), "attempts are in sequence order"
-        batch.state = BatchState.SENT
+        batch.state = SENT
         batch.attempt = attempt
 
     # --- results ----------------------------------------------------------------------------------------
@@ -256,7 +267,7 @@ class PartitionQueue:
 
         A batch that was given up at its deadline keeps its error, but leaves no hole in the sequence.
         """
-        batch.state = BatchState.ACKED
+        batch.state = ACKED
         self.confirmed = True
         self.failures = 0
         self.not_before = 0.0
@@ -278,18 +289,18 @@ class PartitionQueue:
             # Brokers check sequence numbers before the append, so an out-of-order attempt was not written.
             batch.unknown = True
         if batch.settled:
-            batch.state = BatchState.GIVEN_UP
+            batch.state = GIVEN_UP
         elif out_of_order:
             self._on_out_of_order(batch, error, missing)
         elif _should_retry(error):
             # An unknown topic or partition is retried too, since the broker's metadata may be behind the
             # client's. If the topic was deleted, `Sender.follow` fails the batch.
-            batch.state = BatchState.WAITING
+            batch.state = WAITING
             if error.refresh_metadata:
                 self.confirmed = False
         elif self.identity is not None and is_separable(batch, error):
             # `_restart_sequence` splits the batch once no other attempt is under way.
-            batch.state = BatchState.RESEQUENCE
+            batch.state = RESEQUENCE
             batch.refusal = error
         else:
             self.fail(batch, error)
@@ -307,7 +318,7 @@ class PartitionQueue:
         for earlier in self._batches_before(batch):
             if earlier.base_sequence == error.expected:
                 missing = earlier
-            if earlier.state is BatchState.ACKED:
+            if earlier.state is ACKED:
                 missing = None
         return missing
 
@@ -315,9 +326,9 @@ class PartitionQueue:
         self, batch: PendingBatch, error: MillpondError, missing: PendingBatch | None
     ) -> None:
         """Handle OutOfOrderSequence: the broker lacks a batch that precedes this one."""
-        unresolved = (BatchState.SENT, BatchState.WAITING)
+        unresolved = (SENT, WAITING)
         if any(other.state in unresolved for other in self._batches_before(batch)):
-            batch.state = BatchState.WAITING  # an earlier batch has not arrived yet
+            batch.state = WAITING  # an earlier batch has not arrived yet
         elif batch.unknown:
             # An earlier attempt may be in the log, so a new sequence number could write it twice (invariant
             # 4). OutOfOrderSequence is reported only if acknowledged records were lost (rule 19).
@@ -325,49 +336,49 @@ class PartitionQueue:
         else:
             # The batch follows a hole, or a new leader lacks batches that were acknowledged with
             # acks="leader". In both cases this batch was not written.
-            batch.state = BatchState.RESEQUENCE
+            batch.state = RESEQUENCE
 
     def unanswered(self, batch: PendingBatch, *, arrived: bool = True) -> None:
         """Record that an attempt will not be answered. `arrived` is False if it certainly reached
         no broker.
         """
-        assert batch.state is BatchState.SENT, "only an attempt in flight can stay unanswered"
+        assert batch.state is SENT, "only an attempt in flight can stay unanswered"
         batch.unknown = batch.unknown or arrived
-        batch.state = BatchState.GIVEN_UP if batch.settled else BatchState.WAITING
+        batch.state = GIVEN_UP if batch.settled else WAITING
         self._advance()
 
     def moved(self) -> Iterator[PendingBatch]:
         """Prepare for another stream or broker. Returns the batches whose attempts will not be answered."""
         self.confirmed = False
-        return iter([batch for batch in self.in_flight if batch.state is BatchState.SENT])
+        return iter([batch for batch in self.in_flight if batch.state is SENT])
 
     def fail(self, batch: PendingBatch, error: MillpondError) -> None:
         """Fail a batch that has no attempt in flight."""
         self._settle(batch, -1, error)
-        batch.state = BatchState.GIVEN_UP
+        batch.state = GIVEN_UP
 
     def give_up(self, batch: PendingBatch, error: MillpondError) -> None:
         """Fail a batch in any state, at its deadline. An attempt in flight may still be answered."""
-        if batch.state is BatchState.OPEN:
+        if batch.state is OPEN:
             if self.open is batch:
                 self.open = None
             batch.close()
         # An adopted batch may still be on its way from the fast path. Later batches use the next epoch of its
         # producer id, which fences that attempt (rule N6).
-        if batch.position is not None and batch.state is BatchState.READY:
+        if batch.position is not None and batch.state is READY:
             self.adopted = Identity(batch.position.producer_id, 1)
             self.confirmed = False
         self._settle(batch, -1, error)
-        if batch.state is not BatchState.SENT:
-            batch.state = BatchState.GIVEN_UP
+        if batch.state is not SENT:
+            batch.state = GIVEN_UP
         self._advance()
 
     def drop(self, error_of: Callable[[PendingBatch], MillpondError]) -> None:
         """Fail all batches. They leave a hole, so the identity is retired, and later batches get another."""
         self.close_open()
         for batch in [*self.in_flight, *self.ready]:
-            batch.unknown = batch.unknown or batch.state is BatchState.SENT
-            batch.state = BatchState.GIVEN_UP
+            batch.unknown = batch.unknown or batch.state is SENT
+            batch.state = GIVEN_UP
             if not batch.settled:
                 self._settle(batch, -1, error_of(batch))
         self.in_flight.clear()
@@ -396,21 +407,21 @@ class PartitionQueue:
             while in_flight and in_flight[0].settled:
                 in_flight.popleft()
             return
-        while in_flight and in_flight[0].state is BatchState.ACKED:
+        while in_flight and in_flight[0].state is ACKED:
             in_flight.popleft()
         if not in_flight:
             self.holed = False
             return
-        lost = (BatchState.GIVEN_UP, BatchState.RESEQUENCE)
+        lost = (GIVEN_UP, RESEQUENCE)
         self.holed = has_hole = False
         for batch in in_flight:
-            is_unwritten = batch.state is BatchState.WAITING and not batch.unknown
+            is_unwritten = batch.state is WAITING and not batch.unknown
             if is_unwritten and has_hole:
                 # The broker would refuse any batch that follows a hole.
-                batch.state = BatchState.RESEQUENCE
+                batch.state = RESEQUENCE
             has_hole = has_hole or batch.state in lost
         self.holed = has_hole
-        if has_hole and not any(other.state in (BatchState.SENT, BatchState.WAITING) for other in in_flight):
+        if has_hole and not any(other.state in (SENT, WAITING) for other in in_flight):
             self._restart_sequence()
 
     def _restart_sequence(self) -> None:
@@ -418,10 +429,10 @@ class PartitionQueue:
 
         A batch with a `refusal` is split, and its refused records fail.
         """
-        to_renumber = [batch for batch in self.in_flight if batch.state is BatchState.RESEQUENCE]
+        to_renumber = [batch for batch in self.in_flight if batch.state is RESEQUENCE]
         for batch in to_renumber:
             assert not batch.unknown, "a batch that may be in the log keeps its sequence number"
-            batch.state = BatchState.READY
+            batch.state = READY
             batch.base_sequence = -1
         self.in_flight.clear()
         self.retired = self.identity

@@ -15,6 +15,7 @@ from millpond._core.receipts import Receipt
 from millpond._core.scopes import Scope
 from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.header import parse_header
 
 
 class TransactionWrites:
@@ -56,11 +57,11 @@ class TransactionWrites:
         """Whether a broker may know of the transaction."""
         return bool(self.partitions or self.groups or self.has_joined or self.scheduled)
 
-    def sending(self, batch: PendingBatch, encoded: Batch) -> None:
+    def sending(self, batch: PendingBatch, encoded: bytes) -> None:
         """Note an attempt to write a batch."""
         self.partitions[batch.queue.topic_id, batch.queue.partition] = None
         if batch.queue.topic in self.followed:
-            self.kept[batch] = encoded
+            self.kept[batch] = Batch(parse_header(encoded), encoded)
 
     def settled(self, batch: PendingBatch) -> None:
         """Note that a batch was acknowledged, or has failed."""

@@ -20,7 +20,7 @@ from millpond._core.producer.partition_queue import SEQUENCE_MODULUS
 from millpond._transport.convert import error_of
 from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, PooledSocket
 from millpond.v1 import produce_pb2
-from millpond.wire.batch import Producer, encode_batch
+from millpond.wire.batch import Producer, pack_batch
 from millpond.wire.errors import Outcome, OutOfOrderSequence, ProducerFenced
 from millpond.wire.needs import NEED_CODES
 
@@ -129,12 +129,8 @@ class FastSend(Exchange):
             self._pipeline.fast_sends.pop(self._broker, None)
 
     def _encode_request(self) -> bytes:
-        values, keys, headers, _ = self.columns
         producer = Producer(self.position.producer_id, 0, self.position.sequence)
         codec = self._pipeline.sender.options.codec
-        batch = encode_batch(
-            values, self.timestamp, keys=keys, headers=headers, codec=codec, producer=producer
-        )
         request = produce_pb2.ProduceRequest()
         request.acks = self._pipeline.acks_code
         request.need = NEED_CODES[self._pipeline.sender.options.need]
@@ -142,7 +138,7 @@ class FastSend(Exchange):
         item.id = self._socket.last_id
         item.topic_id = self.view.topic_id
         item.partition = self.partition
-        item.batch = bytes(batch.data)
+        item.batch = pack_batch(self.columns, codec, producer)
         return request.SerializeToString()
 
     def _take(self, message: memoryview) -> None:

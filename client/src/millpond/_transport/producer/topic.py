@@ -212,7 +212,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         """
         pipeline = self.pipeline
         deadline: Deadline | None = None
-        if not self._hot:
+        if not self._is_checked:
             self.catch_up()
             if not self.view.topic_id:
                 writes = pipeline.check_writable()
@@ -381,7 +381,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         if encode is not None:
             context = self._key_context if field == "key" else self._value_context
             if headers is not None and headers is not NO_HEADERS:
-                context = tuple.__new__(SerdeContext, (self.name, field, headers))  # saves a call
+                context = SerdeContext(self.name, field, headers)
             encoded = encode(item, context)
             if encoded is not None and type(encoded) is not bytes:
                 kind = type(encoded).__name__

@@ -11,11 +11,12 @@ import itertools
 import random
 from collections import deque
 from types import MappingProxyType
+from typing import NamedTuple
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions, TopicIntake
 from millpond._core.producer.batch import Columns, PendingBatch, Position
-from millpond._core.producer.sender import Answer, Attempt, Sender, SenderOptions, SenderSession
+from millpond._core.producer.sender import Answer, Sender, SenderOptions, SenderSession
 from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.errors import (
     BufferFull,
@@ -37,6 +38,14 @@ from millpond_broker.core.storage.producer_state import Producers
 
 TOPIC = "t"
 BROKERS = (1, 2)
+
+
+class Attempt(NamedTuple):
+    """A batch as it was written to a stream."""
+
+    id: int
+    batch: PendingBatch
+    data: bytes
 
 
 class Log:
@@ -75,7 +84,7 @@ class Wire:
 class Acknowledged:
     """Stands for the batch of a record that the fast path has delivered."""
 
-    settled, error, places = True, None, MappingProxyType({})
+    settled, error, parts = True, None, None
 
     def __init__(self, offset: int) -> None:
         self.offset = offset
@@ -204,7 +213,8 @@ class World:
     def write(self, number: int) -> list[Attempt]:
         """What a stream's writer does, once."""
         wire = self.wires[number]
-        attempts = self.sender.take(wire.session, self.now)
+        request = self.sender.take(wire.session, self.now)
+        attempts = [Attempt(batch.attempt, batch, batch.encoded) for batch in request]
         for attempt in attempts:
             wire.out.append((attempt.id, attempt.batch.queue.partition, bytes(attempt.data)))
         return attempts
@@ -374,6 +384,8 @@ class World:
         assert accumulator.free_bytes + leased == accumulator.options.buffer_bytes, "the books are right"
         for queue in accumulator.queues.values():
             assert len(queue.in_flight) <= 5
+            if queue.has_unsent and queue not in accumulator.filled:
+                assert queue in self.sender.peers[queue.broker].unsent, "no batch is forgotten"
 
     def check_end(self) -> None:
         """Once everything is settled."""
@@ -385,7 +397,7 @@ class World:
             there = set(values)
             for number, (batch, index) in enumerate(sent):
                 assert batch.settled
-                part, at = batch.places.get(index, (batch, index))
+                part, at = (batch, index) if batch.parts is None else batch.places[index]
                 assert not isinstance(part.error, OutOfOrderSequence), "rule 19: nothing acknowledged is lost"
                 if part.error is None:
                     offset = part.ack(at).offset

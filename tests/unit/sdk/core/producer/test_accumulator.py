@@ -136,9 +136,7 @@ def test_all_records_of_a_tick_share_one_timestamp() -> None:
     assert (again, index, clock.ticks) == (first, 2, 2)
     topic.accumulator.end_tick()
     topic.close(first.queue)
-    decoded = decode_batch(
-        parse_batch(first.encode(Codec.NONE, PartitionQueue("t", b"", 0, _drop).producer(first)).data)
-    )
+    decoded = decode_batch(parse_batch(first.encode(Codec.NONE)))
     assert list(decoded.timestamps) == [100_000, 100_000, 100_500]
 
 
@@ -175,7 +173,7 @@ def test_records_of_all_kinds_share_a_batch() -> None:
     topic.add(b"b", b"k", Headers({"h": b"1"}), 0, 5)
     topic.add(None, None, NO_HEADERS, 0, None)
     topic.close(batch.queue)
-    decoded = decode_batch(parse_batch(batch.encode(Codec.NONE, batch.queue.producer(batch)).data))
+    decoded = decode_batch(parse_batch(batch.encode(Codec.NONE)))
     assert decoded.values == [b"a", b"b", None]
     assert decoded.keys == [None, b"k", None]
     assert list(decoded.timestamps) == [100_000, 5, 100_000] == batch.timestamps()

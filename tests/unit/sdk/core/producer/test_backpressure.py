@@ -24,9 +24,7 @@ class Link:
         self.world.end_tick()
         (wire,) = self.world.wires.values()
         self.session = wire.session
-        is_woken = wire.session in self.world.sender.sessions_with_new_batches()
-        is_timer_due = self.world.now >= wire.session.wake_at
-        return self.world.write(wire.session.number) if is_woken or is_timer_due else []
+        return self.world.write(wire.session.number) if self.world.now >= wire.session.wake_at else []
 
     def respond(self, attempts, after_s=0.0):
         self.world.now += after_s
@@ -57,9 +55,11 @@ def test_batches_wait_for_the_response_of_a_broker_that_is_behind():
     first = link.send(0)
     for _ in range(8):
         assert not link.send(0, 2, after_s=0.01)
-    assert not link.world.sender.sessions_with_new_batches(), "further records cost no look at the queues"
+    link.world.send(0)
+    link.world.end_tick()
+    assert link.session.wake_at > link.world.now, "further records cost no look at the queues"
     link.respond(first)
-    assert records(link.send()) == {0: 8, 2: 8}
+    assert records(link.send()) == {0: 9, 2: 8}
 
 
 def test_waiting_batches_leave_together_if_no_response_arrives():

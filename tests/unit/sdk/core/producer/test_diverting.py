@@ -113,7 +113,7 @@ def moves_under_faults(seed, keeps_order):
     assert len(stored) == len(set(stored))
     assert not keeps_order or all(log == sorted(log) for log in logs)
     for number, (batch, index, chosen, _) in enumerate(sent):
-        part, at = batch.places.get(index, (batch, index))
+        part, at = (batch, index) if batch.parts is None else batch.places[index]
         if part.error is None:
             ack = part.ack(at)
             assert logs[ack.partition][ack.offset] == b"%05d" % number
