@@ -75,6 +75,8 @@ class Json(Generic[T]):
         self._ignores_tags = ignore_tags
         self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
         self._dump: Callable[[Any], bytes]
+        self._dump_plain: Callable[[Any], bytes]
+        """Like `_dump`, for a value whose types `_is_plain` has checked."""
         self._load: Callable[[bytes], T]
         """Decodes what `_dump` writes."""
         self._read: Callable[[bytes], T]
@@ -83,7 +85,7 @@ class Json(Generic[T]):
         """Whether msgspec has rejected the annotation."""
         if not is_pydantic(annotation):
             try:
-                self._dump = msgspec.json.Encoder(enc_hook=_encode_nested).encode
+                self._dump = self._dump_plain = msgspec.json.Encoder(enc_hook=_encode_nested).encode
                 self._read = self._load = _msgspec_loader(annotation)
             except (TypeError, NameError):
                 if not _is_known_to_pydantic(annotation):
@@ -93,6 +95,8 @@ class Json(Generic[T]):
                 return
         adapter = _adapter(annotation) if is_pydantic(annotation) else _new_adapter(annotation)
         self._dump = partial(_dump_pydantic, annotation, adapter)
+        # With `warnings="error"`, Pydantic releases the GIL for each value, which wakes the client's thread.
+        self._dump_plain = lambda value: adapter.serializer.to_json(value, by_alias=True, round_trip=True)
         # The adapter's own methods only forward their options, which costs a microsecond per value. Only
         # they can complete a model with forward references, though.
         is_complete = getattr(adapter, "pydantic_complete", False)
@@ -128,7 +132,7 @@ class Json(Generic[T]):
         """
         try:
             if self._is_plain(value):
-                return self._dump(value)
+                return self._dump_plain(value)
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
         data, read, is_equal = self._round_trip(value, ctx)
