@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from datetime import datetime, tzinfo
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -23,6 +23,7 @@ from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.fast_path import FastSend, fast_send
+from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import header_column_of
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
@@ -47,14 +48,15 @@ RESTORES_MAX: Final = 1000
 """How often restoring the buffer's accounting is tried if further interrupts keep cutting it short."""
 
 
-class _LockAndThread:
-    """The lock and the loop's thread, which the deliveries and topics of one producer share."""
+class _Shared:
+    """What the deliveries and topics of one producer share."""
 
-    __slots__ = ("lock", "thread")
+    __slots__ = ("hurry", "lock", "thread")
 
-    def __init__(self, thread: LoopThread, lock: AbstractContextManager[Any]) -> None:
+    def __init__(self, thread: LoopThread, pipeline: Pipeline) -> None:
         self.thread = thread
-        self.lock = lock
+        self.lock = pipeline.lock
+        self.hurry = pipeline.hurry
 
 
 class Delivery(Receipt):
@@ -62,7 +64,7 @@ class Delivery(Receipt):
 
     __slots__ = ("_shared",)
 
-    def __init__(self, batch: PendingBatch, index: int, shared: _LockAndThread) -> None:
+    def __init__(self, batch: PendingBatch, index: int, shared: _Shared) -> None:
         self._batch = batch
         self._position = index * RECORD_FIELDS
         self._shared = shared
@@ -106,6 +108,7 @@ class Delivery(Receipt):
             batch.waiters[wake] = None
         in_time: bool | None = None
         try:
+            shared.hurry()
             in_time = shared.thread.wait(done, None if timeout is None else timeout - used_s)
         finally:
             if not in_time:
@@ -141,7 +144,7 @@ class Producer(Closing, Generic[K, V]):
         self._inner: asyncio_producer.Producer[K, V] = inner
         self._thread = thread
         self._pipeline = inner._pipeline  # noqa: SLF001 - its asyncio counterpart
-        self._shared = _LockAndThread(thread, self._pipeline.lock)
+        self._shared = _Shared(thread, self._pipeline)
         self._topics: dict[str, BoundTopic[K, V]] = {}
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
 
@@ -357,12 +360,13 @@ class Producer(Closing, Generic[K, V]):
 class BoundTopic(Generic[K, V]):
     """A producer bound to one topic by `producer.topic(name)`. It is thread-safe."""
 
-    def __init__(self, inner: AsyncioTopic[K, V], shared: _LockAndThread) -> None:
+    def __init__(self, inner: AsyncioTopic[K, V], shared: _Shared) -> None:
         self.name: Final = inner.name
         self._inner = inner
         self._shared = shared
         self._thread = shared.thread
         self._lock = shared.lock
+        self._pipeline = inner.pipeline
 
     def send_nowait(
         self,
@@ -391,6 +395,10 @@ class BoundTopic(Generic[K, V]):
     ) -> Delivery:
         """Call `TopicIntake._append` under the lock. After an interrupt, restore the buffer's accounting."""
         inner = self._inner
+        pipeline = self._pipeline
+        pipeline.thread_records += 1
+        if pipeline.is_tick_long:  # too long for its records to share a timestamp
+            inner.accumulator.now_ms = time.time_ns() // 1_000_000
         value, key, headers, timestamp = record
         delivery: Delivery = _BlankDelivery()
         delivery._shared = self._shared  # noqa: SLF001 - made in this module
@@ -454,7 +462,7 @@ class BoundTopic(Generic[K, V]):
         # not release the lock.
         try:
             with self._lock:
-                if not self._inner.accumulator.crowded:
+                if self._inner._is_checked or not self._inner.accumulator.crowded:  # noqa: SLF001 - its asyncio counterpart
                     return self._append(record, partition, 0)
         except NoRoomError:
             pass
@@ -475,6 +483,7 @@ class BoundTopic(Generic[K, V]):
         try:
             with self._lock:
                 accumulator.join(waiter)
+                inner.pipeline.hurry()
             if not self._thread.wait(done, timeout - (time.monotonic() - began)):
                 raise accumulator.no_room(timeout)
             with self._lock:

@@ -8,8 +8,8 @@ unused bytes, at the latest at the end of the tick. The invariants:
     free_bytes + the leases of all unsettled batches + room granted and not yet used == buffer_bytes
     unsettled batches are ordered by creation, and therefore by deadline
 
-`_transport.producer.pipeline` owns the `Accumulator`, `BoundTopic` is the `TopicIntake` of one topic, and
-`sender` takes the batches.
+`_transport.producer.pipeline` owns the `Accumulator`, and lengthens the ticks of busy threads. `BoundTopic`
+is the `TopicIntake` of one topic, and `sender` takes the batches.
 """
 
 from __future__ import annotations
@@ -192,10 +192,12 @@ class Accumulator:
         self.is_in_response = False
         """Set while the sender handles a response. It calls `report_settled` afterwards."""
         self._unreported: list[PendingBatch] = []
-        self.check_waiter: Callable[[], None] = _check_nothing
-        """Raises if the caller cannot wait for a batch, for example in another event loop."""
+        self.before_wait: Callable[[], None] = _do_nothing
+        """Called before a task waits for a batch. Raises if it cannot, for example in another event loop."""
+        self.hurry: Callable[[], None] = _do_nothing
+        """Called when a batch or the buffer is full, so that the tick should end soon."""
         self.now = 0.0
-        """The monotonic time at which the latest tick began; `now_ms` is the same moment in ms UTC."""
+        """The monotonic time at which the latest tick began; `now_ms` is the timestamp for new records."""
         self.now_ms = 0
         self._begin_tick = begin_tick
         self._in_tick = False
@@ -285,6 +287,7 @@ class Accumulator:
             self.cool()
         if size_bytes > self.free_bytes or (self._waiters and not self._notified):
             self._refused_bytes = size_bytes
+            self.hurry()
             return False
         if self._notified:
             self._notified -= 1
@@ -380,7 +383,7 @@ class Accumulator:
         key = topic.topic_id, partition, 0
         if (queue := self.queues.get(key)) is None:
             queue = self.queues[key] = PartitionQueue(topic.name, topic.topic_id, partition, self._settle)
-            queue.check_waiter = self.check_waiter
+            queue.before_wait = self.before_wait
         return queue
 
     def keyed_queue(self, topic: TopicView, partition: int, key: IdempotencyKey) -> KeyedQueue:
@@ -390,7 +393,7 @@ class Accumulator:
             topic.name, topic.topic_id, partition, self._settle, key=key, number=self._keyed_queues
         )
         self.queues[topic.topic_id, partition, queue.number] = queue
-        queue.check_waiter = self.check_waiter
+        queue.before_wait = self.before_wait
         return queue
 
     def new_batch(self, queue: PartitionQueue, patience_s: float = math.inf) -> PendingBatch:
@@ -490,7 +493,7 @@ class Accumulator:
         self.queues.pop((queue.topic_id, queue.partition, queue.number), None)
 
 
-def _check_nothing() -> None:
+def _do_nothing() -> None:
     return
 
 
@@ -500,6 +503,9 @@ def _ignore_batches(_: list[PendingBatch]) -> None:
 
 class TopicIntake:
     """The records of one topic. Chooses a partition for each and adds it to that queue's open batch."""
+
+    # Each send reads these. Without slots, CPython reads them more slowly once an object has 30 attributes.
+    __slots__ = ("__dict__", "_hot", "_is_checked", "_partitioner", "_ready_type", "accumulator", "hot")
 
     def __init__(self, accumulator: Accumulator, view: TopicView) -> None:
         self.accumulator = accumulator
@@ -626,7 +632,7 @@ class TopicIntake:
             self._check()
         if (
             type(value) is self._ready_type
-            and headers is None
+            and (headers is None or (headers is NO_HEADERS and granted_bytes == 0))
             and timestamp is None
             and (key is None or type(key) is bytes)
         ):
@@ -704,6 +710,7 @@ class TopicIntake:
         queue = self.sticky() if number is None else self.accumulator.queue(self.view, number)
         if queue.open is not None and not self._fits(queue.open, size):
             self.close(queue)
+            self.accumulator.hurry()
             # Closing the batch has ended the partition's turn.
             if number is None:
                 queue = self.sticky()

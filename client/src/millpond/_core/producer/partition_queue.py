@@ -83,8 +83,8 @@ class PartitionQueue:
         self.partition = partition
         self.number = 0
         """Distinguishes queues of one partition: 0, or the number of a queue with an idempotency key."""
-        self.check_waiter: Callable[[], None]
-        """Raises if the caller cannot wait for a batch. The accumulator sets it to its own `check_waiter`."""
+        self.before_wait: Callable[[], None]
+        """Raises if the caller cannot wait for a batch. The accumulator sets it to its own `before_wait`."""
         self.open: PendingBatch | None = None
         """The batch that accepts records, if any."""
         self.ready: deque[PendingBatch] = deque()

@@ -80,7 +80,7 @@ async def settled(batch: PendingBatch) -> None:
     """Wait until a batch is settled."""
     if batch.settled:
         return
-    batch.queue.check_waiter()
+    batch.queue.before_wait()
     # Each waiter has its own future, because a cancelled task also cancels the future that it awaits.
     future = asyncio.get_running_loop().create_future()
     wake = partial(resolve, future)

@@ -18,7 +18,7 @@ from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
 from millpond._core.queue_topics import check_priority_topic
 from millpond._core.retry import Deadline
-from millpond._core.serdes import Encode, SerdeContext
+from millpond._core.serdes import Encode, SerdeContext, is_stateless
 from millpond._runtime.process import check_clock
 from millpond._transport.admin.topics import create_companion
 from millpond._transport.producer.delivery import BlankDelivery, Delivery, SendResult, claim
@@ -73,6 +73,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._checks_each_record = self.is_transactional  # the caller may be outside the transaction
         self._key_context = SerdeContext(name, "key")
         self._value_context = SerdeContext(name, "value")
+        self._passes_headers = not all(map(is_stateless, filter(None, (key_encode, value_encode))))
+        """Whether a serializer may look at a record's headers. The SDK's stateless ones do not."""
         self._seen: ClusterView | None = None
         """The view of the cluster that was last applied."""
         self.companion_of: str | None = None
@@ -322,6 +324,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         writes = pipeline.check_writable()
         deadline = pipeline.deadline(timeout)
         with pipeline.lock:
+            pipeline.hurry()
             self.catch_up()
         if not self.view.topic_id:
             await self.learn(deadline)
@@ -380,7 +383,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             return item
         if encode is not None:
             context = self._key_context if field == "key" else self._value_context
-            if headers is not None and headers is not NO_HEADERS:
+            if self._passes_headers and headers is not None and headers is not NO_HEADERS:
                 context = SerdeContext(self.name, field, headers)
             encoded = encode(item, context)
             if encoded is not None and type(encoded) is not bytes:
