@@ -85,9 +85,9 @@ def table_key_deserializer(serializer: Serializer[Any] | None, deserializer: Any
     return one_form(writer, reader)
 
 
-def is_stateless(function: Encode | Decode) -> bool:
-    """Whether a result of `encode_with` or `decode_with` is the SDK's own, and uses no state or headers."""
-    return type(getattr(function, "__self__", None)) in (Json, JsonUnion, Plain, Quoted, Text)
+def is_stateless(decode: Decode) -> bool:
+    """Whether a result of `decode_with` is the SDK's own decoder, which keeps no state between records."""
+    return type(getattr(decode, "__self__", None)) in (Json, JsonUnion, Plain, Quoted, Text)
 
 
 def _function_of(given: object, name: str, what: str) -> Callable[[Any, SerdeContext], Any]:

@@ -177,7 +177,7 @@ class Accumulator:
         self.active: dict[PartitionQueue, None] = {}
         """Queues with unsettled batches."""
         self.filled: dict[PartitionQueue, None] = {}
-        """Queues that got records, or closed a batch, since the last `Sender.place_new`."""
+        """Queues in which a batch was created, closed or flushed since the last `Sender.place_new`."""
         self.queues: dict[tuple[bytes, int, int], PartitionQueue] = {}
         """By topic id, partition, and 0 or the number of a queue with an idempotency key."""
         self.has_choice = False
@@ -720,7 +720,6 @@ class TopicIntake:
         if (batch := queue.open) is None:
             batch = queue.open = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
             return batch
-        self.accumulator.filled[queue] = None
         if batch.left:
             self.accumulator.return_lease(batch)
         if self.accumulator.has_choice:

@@ -41,8 +41,6 @@ TIMEOUT_SHARE: Final = 0.1
 """The share of its delivery timeout for which a batch may wait."""
 SMOOTHING: Final = 0.25
 """The weight of the latest response time in the typical one."""
-SMALL_BYTES: Final = 16 << 10
-"""Below this size, the cost of a batch hardly depends on its content."""
 FAR_SECONDS: Final = 0.0015
 """If no response was faster than this, responses wait for a disk or the network."""
 FAR_REQUESTS: Final = 3
@@ -124,12 +122,8 @@ class Backpressure:
     def _gate_holds(self, batch: PendingBatch) -> bool:
         if batch.number <= self._holds_after:
             return False
-        if self._is_behind:
-            return True
-        if self._fastest_s >= FAR_SECONDS and not batch.queue.in_flight:
-            return len(self._pending) >= FAR_REQUESTS
-        # A large batch may be in transit while the broker processes one request.
-        return len(self._pending) > 1 or batch.size_bytes < SMALL_BYTES
+        may_overlap = self._fastest_s >= FAR_SECONDS and not (self._is_behind or batch.queue.in_flight)
+        return not may_overlap or len(self._pending) >= FAR_REQUESTS
 
 
 def _hold_s(response_s: float) -> float:

@@ -84,7 +84,7 @@ class PartitionQueue:
         self.number = 0
         """Distinguishes queues of one partition: 0, or the number of a queue with an idempotency key."""
         self.before_wait: Callable[[], None]
-        """Raises if the caller cannot wait for a batch. The accumulator sets it to its own `before_wait`."""
+        """The accumulator sets this to its own `before_wait`."""
         self.open: PendingBatch | None = None
         """The batch that accepts records, if any."""
         self.ready: deque[PendingBatch] = deque()
