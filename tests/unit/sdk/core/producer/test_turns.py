@@ -1,5 +1,8 @@
 """What a request is built from, and what its response settles. The even partitions are on broker 1."""
 
+import pytest
+
+from millpond._core.producer.sender import Sender
 from tests.unit.sdk.core.producer.produce_world import World
 from tests.unit.sdk.core.producer.sending import run, send
 
@@ -53,3 +56,22 @@ def test_the_batches_of_a_response_are_reported_together_without_waiting_for_the
     assert reports == [healthy]
     world.sender.tick(stalled.deadline)
     assert reports == [healthy, [stalled]]
+
+
+def play_without_repairs():
+    """Play faults under light traffic. A backlog, or `repair`, would bring a forgotten queue back."""
+    for seed in range(30):
+        world = World(seed, faults=0.3, buffer_bytes=200)
+        world.sender.repair = lambda _sessions, _now: None
+        for _ in range(1000):
+            world.step()
+
+
+def test_under_faults_each_unsent_batch_stays_in_line_for_a_request():
+    play_without_repairs()
+
+
+def test_a_planted_bug_that_leaves_retries_out_of_requests_is_noticed(monkeypatch):
+    monkeypatch.setattr(Sender, "_requeue_or_retire", lambda _sender, _queue: False)
+    with pytest.raises(AssertionError, match="no batch is forgotten"):
+        play_without_repairs()
