@@ -29,8 +29,8 @@ COLUMN_RECORDS: Final = 50_000
 """Of one call of `send_many`."""
 WARM_RECORDS: Final = 200
 WARM_RECORDS_MIN: Final = 20
-WARM_SECONDS: Final = 0.5
-"""Of a fixed rate, whose records do not count."""
+WARM_SECONDS: Final = 1.0
+"""The first part of each round at a fixed rate. Its records do not count."""
 NOTHING_MORE_SECONDS: Final = 1.0
 """After which a member of a group has read its share."""
 LATE_SECONDS_MAX: Final = 20.0

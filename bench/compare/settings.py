@@ -83,6 +83,7 @@ WORKS: Final = {
         partitions=12,
     ),
     "models-read": Work("1 kB model reads (consumer group)", "read_models", "models", partitions=12),
+    "steady-500": _steady("end-to-end latency at 500/s", 12, rate=500),
     "steady-12": _steady("end-to-end latency at 2,000/s", 12, rate=2_000),
     "steady-100": _steady("end-to-end latency at 2,000/s", 100, rate=2_000),
     "steady-20k": _steady("end-to-end latency at 20,000/s", 12, rate=20_000),
