@@ -44,7 +44,6 @@ from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
-from millpond._runtime.own_loop import clock_of
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, HasPart, ProducerPart, part_of, parts_in
 from millpond._transport.admin.metadata import catch_up
@@ -162,7 +161,6 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._has_group = True
         self._group = group
         self._commit_interval = commit_interval
-        self._now = clock_of(connection.loop)
         self._tasks = Tasks("consumer")
         self._member = Member(
             group,

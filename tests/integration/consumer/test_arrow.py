@@ -12,7 +12,7 @@ import millpond.sync
 from millpond import Headers, TopicPartition, embedded
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch
-from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
+from millpond._core.consumer.record_batch import Reading, RecordBatch, decode_fetched
 from millpond.errors import InvalidConfig
 from millpond.wire.batch import Batch, decode_batch, encode_batch
 from millpond.wire.compacted import rewritten
@@ -30,8 +30,8 @@ FULL = encode_batch(VALUES, range(1000, 1009), keys=KEYS, headers=HEADERS)
 
 def opened(batch, start=0, stop=None, *, is_lazy=True):
     cursor = Cursor(TopicPartition("t", 3), b"id", start, start, False, stop)
-    (part,) = open_batch(FetchedBatch(cursor, 0, 1, batch, start, stop), Reading(), is_lazy=is_lazy)
-    return part
+    item = FetchedBatch(cursor, 0, 1, batch, start, stop)
+    return decode_fetched(item, Reading(), "packed" if is_lazy else "columns")
 
 
 def rows_of(records):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from typing import Any, Final
+from typing import Final
 
-from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.consumer.record_batch import Records
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.tracing import Tracer, batch_delivered
 
@@ -49,7 +49,7 @@ class Counters:
         self.send_times[bisect_left(SECONDS, seconds)] += records
 
 
-def received(telemetry: Telemetry, group: str, batch: RecordBatch[Any, Any]) -> None:
+def received(telemetry: Telemetry, group: str, batch: Records) -> None:
     """Count and trace records that are handed to a consumer."""
     telemetry.counters.records_received += len(batch)
     if telemetry.tracer is not None:

@@ -86,7 +86,9 @@ def table_key_deserializer(serializer: Serializer[Any] | None, deserializer: Any
 
 
 def is_stateless(decode: Decode) -> bool:
-    """Whether a result of `decode_with` is the SDK's own decoder, which keeps no state between records."""
+    """Whether a result of `decode_with` is the SDK's own decoder, which keeps no state between records, and
+    uses only the `field` of its context.
+    """
     return type(getattr(decode, "__self__", None)) in (Json, JsonUnion, Plain, Quoted, Text)
 
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
 
-from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.consumer.record_batch import Records
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import Headers, Record
+from millpond.wire.record import NO_HEADERS, Headers, Record
 from millpond.wire.trace_context import (
     SPAN_ID_BITS,
     TRACE_ID_BITS,
@@ -231,13 +231,12 @@ def _child_span_id(span_id: str, number: int) -> str:
     return f"{(int(span_id, 16) + number) % (1 << SPAN_ID_BITS) or number:016x}"
 
 
-def batch_delivered(tracer: Tracer, group: str, batch: RecordBatch[Any, Any]) -> None:
+def batch_delivered(tracer: Tracer, group: str, batch: Records) -> None:
     """Record `deliver` spans for a consumer's batch. Its processing is not traced."""
-    if not batch.has_headers:
-        return
-    for index, headers in enumerate(batch.headers):
-        if context_in(headers) is not None:
-            (record,) = batch.slice(index, index + 1).records()
+    if not isinstance(batch, list):
+        batch = batch.records() if batch.has_headers else []
+    for record in batch:
+        if record.headers is not NO_HEADERS and context_in(record.headers) is not None:
             tracer.delivered(record, **({"group": group} if group else {}))
 
 

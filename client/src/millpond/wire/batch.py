@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
-from itertools import pairwise, repeat
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
@@ -24,6 +24,7 @@ from millpond.wire.compression import Codec, compress, decompress
 from millpond.wire.errors import CorruptBatch, InvalidRecord, RecordTooLarge
 from millpond.wire.header import (
     CHECKED_LAYOUT,
+    CODEC_MASK,
     CRC_START,
     HEADER_BYTES,
     LENGTH_END,
@@ -35,7 +36,7 @@ from millpond.wire.header import (
     check_header,
     parse_header,
 )
-from millpond.wire.record import NO_HEADERS, Headers, Record
+from millpond.wire.record import Headers, Record, build_records
 
 BODY_SIZE: Final = struct.Struct("<I")
 """The size of the uncompressed body, which stands between the header and the body."""
@@ -90,22 +91,9 @@ class DecodedBatch(NamedTuple):
     offsets: Sequence[int]
 
     def records(self, topic: str, partition: int) -> list[Record[bytes | None, bytes | None]]:
-        """Return the records. They are built with `tuple.__new__`, in C, because a Python constructor would
-        halve a consumer's throughput.
-        """
-        keys = repeat(None) if self.keys is None else self.keys
-        headers = repeat(NO_HEADERS) if self.headers is None else self.headers
-        columns = zip(
-            repeat(topic),
-            repeat(partition),
-            self.offsets,
-            self.timestamps,
-            keys,
-            self.values,
-            headers,
-            strict=False,
-        )
-        return list(map(tuple.__new__, repeat(Record), columns))
+        """Return the records."""
+        key = topic, partition
+        return build_records(key, self.offsets, self.timestamps, self.keys, self.values, self.headers)
 
 
 def encode_batch(
@@ -209,13 +197,9 @@ def decode_batch(batch: Batch) -> DecodedBatch:
     """
     header = batch.header
     columns = decode_columns(header.attributes, header.record_count, unpacked_body(batch))
-    return DecodedBatch(
-        columns.values,
-        columns.keys,
-        columns.headers,
-        timestamps_of(header, columns.timestamp_deltas),
-        offsets_of(header, columns.offset_deltas),
-    )
+    values, keys, headers, timestamp_deltas, offset_deltas = columns
+    timestamps = timestamps_of(header, timestamp_deltas)
+    return DecodedBatch(values, keys, headers, timestamps, offsets_of(header, offset_deltas))
 
 
 def decode_batch_parts(batch: Batch) -> Iterator[DecodedBatch]:
@@ -263,6 +247,8 @@ def unpacked_body(batch: Batch) -> bytes:
     if size > BODY_BYTES_MAX:
         raise CorruptBatch(reason=f"a body of {size} bytes; {BODY_BYTES_MAX} are allowed")
     block = memoryview(batch.data)[HEADER_BYTES + BODY_SIZE.size :]
+    if not batch.header.attributes & CODEC_MASK and len(block) == size:
+        return block.tobytes()
     return decompress(batch.header.codec, block, size)
 
 

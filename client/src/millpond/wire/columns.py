@@ -18,6 +18,7 @@ import sys
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, chain
 from operator import countOf
@@ -26,7 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.record import Headers, split_headers
+from millpond.wire.record import NOT_PASSED_ON, Headers, mark_consumed, split_headers
 
 _U32: Final = "I"
 _I64: Final = "q"
@@ -47,6 +48,7 @@ COLUMNS_BESIDES_VALUES: Final = (
     | Attributes.OFFSET_DELTAS
 )
 """The attribute bits of all columns other than the values."""
+_IRREGULAR_COLUMNS: Final = COLUMNS_BESIDES_VALUES & ~(Attributes.KEYS | Attributes.TIMESTAMP_DELTAS)
 
 PART_ITEMS: Final = 1 << 13
 PART_BYTES: Final = 1 << 20
@@ -86,7 +88,7 @@ ColumnTuple = tuple[
 class Blobs(NamedTuple):
     """A column of bytes that is not split into items: their lengths, the indexes of None, and all bytes."""
 
-    lengths: Sequence[int] = ()
+    lengths: array[int] = array(_U32)
     nulls: Sequence[int] = ()
     data: bytes = b""
 
@@ -110,7 +112,8 @@ class PackedColumns(NamedTuple):
         """Return the headers of each record. Raises CorruptBatch."""
         if self.header_counts is None:
             return None
-        return _build_headers(self.header_counts, self.header_names.split(), self.header_values.split())
+        names = _decode_names(self.header_names.lengths, self.header_names.data, len(self.header_counts))
+        return split_headers(names, self.header_values.split(), self.header_counts)
 
 
 def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
@@ -167,13 +170,29 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     return flags, b"".join(blobs)
 
 
-def decode_columns(flags: int, count: int, body: bytes) -> Columns:
-    """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these."""
+def decode_columns(flags: int, count: int, body: bytes, *, is_consumed: bool = False) -> ColumnTuple:
+    """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these.
+
+    `is_consumed`: apply `mark_consumed` to the headers.
+    """
     if count == 1 and flags & COLUMNS_BESIDES_VALUES == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
         value_bytes, key_bytes = _TWO_LENGTHS.unpack_from(body)
         # A fast path for one record with a key, such as a single job.
         if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):
-            return Columns([body[value_at:]], [body[_TWO_LENGTHS.size : value_at]])
+            return [body[value_at:]], [body[_TWO_LENGTHS.size : value_at]], None, None, None
+    # The usual columns are unpacked in one call. If they do not fit the body, `_Reader` finds the reason.
+    if not flags & _IRREGULAR_COLUMNS:
+        blob_count = 2 * count if flags & Attributes.KEYS else count
+        delta_count = count if flags & Attributes.TIMESTAMP_DELTAS else 0
+        blobs_at = 4 * blob_count + 8 * delta_count
+        if 0 < blobs_at <= len(body):
+            numbers = _numbers_layout(blob_count, delta_count).unpack_from(body)
+            lengths = numbers[count:blob_count] + numbers[:count]  # the keys' blobs precede the values'
+            if blobs_at + sum(lengths) == len(body):
+                source = BytesIO(body)
+                source.seek(blobs_at)
+                blobs = [*map(source.read, lengths)]
+                return blobs[-count:], blobs[:-count] or None, None, numbers[blob_count:] or None, None
     reader = _Reader(body)
     value_lengths = reader.column(_U32, count)
     key_lengths = reader.column(_U32, count) if flags & Attributes.KEYS else None
@@ -187,18 +206,23 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
         content_lengths = reader.column(_U32, pairs)
     timestamp_deltas = reader.column(_I64, count) if flags & Attributes.TIMESTAMP_DELTAS else None
     offset_deltas = reader.column(_U32, count) if flags & Attributes.OFFSET_DELTAS else None
-    keys = headers = None
-    if key_lengths is not None:
-        keys = _with_nulls(reader.blobs(key_lengths), null_keys, "key")
-    elif null_keys:
+    if null_keys and key_lengths is None:
         raise CorruptBatch(reason="null keys without keys")
+    keys = None if key_lengths is None else _with_nulls(reader.blobs(key_lengths), null_keys, "key")
     values = _with_nulls(reader.blobs(value_lengths), null_values, "value")
+    headers = None
     if header_counts is not None and name_lengths is not None and content_lengths is not None:
-        names = reader.blobs(name_lengths)
-        contents = reader.blobs(content_lengths)
-        headers = _build_headers(header_counts, names, contents)
+        names = _decode_names(name_lengths, reader.take(sum(name_lengths)), count)
+        headers = split_headers(names, reader.blobs(content_lengths), header_counts)
+        if is_consumed and not NOT_PASSED_ON.isdisjoint(names):
+            headers = list(map(mark_consumed, headers))
     reader.finish()
-    return Columns(values, keys, headers, timestamp_deltas, offset_deltas)
+    return values, keys, headers, timestamp_deltas, offset_deltas
+
+
+@lru_cache(maxsize=256)
+def _numbers_layout(length_count: int, delta_count: int) -> struct.Struct:
+    return struct.Struct(f"<{length_count}I{delta_count}q")
 
 
 def packed_columns(flags: int, count: int, body: bytes) -> PackedColumns:
@@ -249,10 +273,11 @@ def decode_column_parts(flags: int, count: int, body: bytes) -> Iterator[Columns
     pairs = slice(0, 0)
     for part in _parts(key_lengths, value_lengths, header_counts):
         pairs = slice(pairs.stop, pairs.stop + sum(header_counts[part]))
-        headers = _build_headers(
+        part_names = names.read(sum(name_lengths[pairs]))
+        headers = split_headers(
+            _decode_names(name_lengths[pairs], part_names, part.stop - part.start),
+            map(contents.read, content_lengths[pairs]),
             header_counts[part],
-            list(map(names.read, name_lengths[pairs])),
-            list(map(contents.read, content_lengths[pairs])),
         )
         yield Columns(
             _with_nulls(list(map(values.read, value_lengths[part])), _within(null_values, part), "value"),
@@ -291,7 +316,7 @@ def decode_values(flags: int, count: int, body: bytes, positions: Sequence[int])
     Raises CorruptBatch as `decode_columns`.
     """
     if flags & COLUMNS_BESIDES_VALUES:
-        values = decode_columns(flags, count, body).values
+        values = decode_columns(flags, count, body)[0]
         return [values[position] for position in positions]
     reader = _Reader(body)
     lengths = reader.column(_U32, count)
@@ -416,7 +441,7 @@ class _Reader:
         self._at = end
         return end - size
 
-    def _take(self, size: int) -> bytes:
+    def take(self, size: int) -> bytes:
         return self._body[self.skip(size) : self._at]
 
     def column(self, code: str, count: int) -> array[int]:
@@ -429,7 +454,7 @@ class _Reader:
 
     def bitmap(self, count: int) -> Sequence[int]:
         """Return the indexes of the set bits. A bit past the last record, or no set bit at all, is damage."""
-        bits = int.from_bytes(self._take((count + 7) // 8), "little")
+        bits = int.from_bytes(self.take((count + 7) // 8), "little")
         if bits >> count or not bits:
             raise CorruptBatch(reason="a null bitmap that marks no record")
         # A string is used because shifting a long integer once per bit takes quadratic time.
@@ -447,7 +472,7 @@ class _Reader:
     def packed(self, lengths: array[int], nulls: Sequence[int]) -> Blobs:
         if any(map(lengths.__getitem__, nulls)):
             raise CorruptBatch(reason="a null key or value with bytes")
-        return Blobs(lengths, nulls, self._take(sum(lengths)))
+        return Blobs(lengths, nulls, self.take(sum(lengths)))
 
     def finish(self) -> None:
         if self._at != self._size:
@@ -470,9 +495,14 @@ def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[byt
     return column
 
 
-def _build_headers(counts: array[int], names: list[bytes], contents: list[bytes]) -> list[Headers]:
+def _decode_names(lengths: array[int], data: bytes, count: int) -> list[str]:
+    """Decode the header names of `count` records. If all have the same names, those are decoded once."""
+    repeats = 1
+    if count > 1:
+        first_lengths = lengths[: len(lengths) // count]
+        if first_lengths * count == lengths and data[: len(data) // count] * count == data:
+            lengths, repeats = first_lengths, count
     try:
-        pairs = tuple(zip(map(bytes.decode, names), contents, strict=True))
+        return list(map(bytes.decode, map(BytesIO(data).read, lengths))) * repeats
     except UnicodeDecodeError:
         raise CorruptBatch(reason="a header name that is not UTF-8") from None
-    return split_headers(pairs, counts)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import repeat
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class Headers(Mapping[str, bytes]):
         if isinstance(headers, Headers):
             pairs: Iterable[tuple[str, bytes]] = headers.multi_items()
             if type(headers) is _Consumed:
-                pairs = [pair for pair in pairs if pair[0] not in _NOT_PASSED_ON]
+                pairs = [pair for pair in pairs if pair[0] not in NOT_PASSED_ON]
         else:
             pairs = headers.items() if isinstance(headers, Mapping) else headers
         self._items = tuple((name, value) for name, value in pairs)
@@ -90,8 +91,9 @@ class Headers(Mapping[str, bytes]):
 NO_HEADERS: Final = Headers()
 
 
-def split_headers(pairs: tuple[tuple[str, bytes], ...], counts: Iterable[int]) -> list[Headers]:
-    """Divide decoded pairs among records that have `counts` of them each."""
+def split_headers(names: Iterable[str], values: Iterable[bytes], counts: Iterable[int]) -> list[Headers]:
+    """Divide decoded headers among records that have `counts` of them each."""
+    pairs = tuple(zip(names, values, strict=True))
     column = []
     start = 0
     for count in counts:
@@ -137,14 +139,14 @@ def mark_steering(headers: Headers) -> Headers:
     return headers
 
 
-_NOT_PASSED_ON: Final = frozenset(("millpond-expires", "millpond-reply-to"))
+NOT_PASSED_ON: Final = frozenset(("millpond-expires", "millpond-reply-to"))
 """The headers that must not be copied to another record: that record would expire with this one, or its
 handler would reply to this one's request.
 """
 
 
 class _Consumed(Headers):
-    """The headers of a consumed record. New `Headers` that are made from them leave out `_NOT_PASSED_ON`.
+    """The headers of a consumed record. New `Headers` that are made from them leave out `NOT_PASSED_ON`.
 
     Unlike `_Steering` values, these stay plain bytes, because consumers hand them to encoders that refuse a
     subclass.
@@ -159,7 +161,7 @@ def mark_consumed(headers: Headers) -> Headers:
     """
     items = headers._items  # noqa: SLF001 - saves a call per record
     for name, _ in items:
-        if name in _NOT_PASSED_ON:
+        if name in NOT_PASSED_ON:
             return _Consumed.from_items(items)
     return headers
 
@@ -189,6 +191,29 @@ class Record(NamedTuple, Generic[K, V]):
     def error(self) -> MillpondError | None:
         """Why the record could not be read; see BadRecord. None for all other records."""
         return None
+
+
+_RECORD_TYPES: Final = repeat(Record)
+_NO_KEYS: Final = repeat(None)
+_EMPTY_HEADERS: Final = repeat(NO_HEADERS)
+
+
+def build_records(  # noqa: PLR0917 - in the order of a record's fields
+    key: tuple[str, int],
+    offsets: Sequence[int],
+    timestamps: Sequence[int],
+    keys: Sequence[K] | None,
+    values: Sequence[V],
+    headers: Sequence[Headers] | None,
+) -> list[Record[K, V]]:
+    """Turn columns of one partition into records.
+
+    No Python code runs for each record: `zip` collects its fields, and `tuple.__new__` bypasses the
+    constructor, which would halve a consumer's throughput.
+    """
+    topics, partitions = repeat(key[0]), repeat(key[1])
+    rows = zip(topics, partitions, offsets, timestamps, keys or _NO_KEYS, values, headers or _EMPTY_HEADERS)  # noqa: B905 - some are endless, and a keyword makes the call slower
+    return [*map(tuple.__new__, _RECORD_TYPES, rows)]
 
 
 class BadRecord(Record[K, V]):

@@ -3,6 +3,7 @@ other.
 """
 
 import struct
+from itertools import product
 from typing import Any
 
 import pytest
@@ -55,7 +56,7 @@ def test_columns_stand_in_their_order_little_endian() -> None:
     flags, body = encode_columns(FULL)
     assert flags == EVERY_FLAG
     assert body == b"".join(FULL_PARTS)
-    decoded = decode_columns(flags, 3, body)
+    decoded = Columns(*decode_columns(flags, 3, body))
     assert decoded[:3] == FULL[:3]
     assert [list(column or ()) for column in decoded[3:]] == [[0, -5, 7], [0, 3, 4]]
 
@@ -79,14 +80,14 @@ def test_nulls_are_marked_at_every_place_of_a_bitmap(count: int) -> None:
     for null in {0, count // 2, count - 1}:
         values = [None if index == null else b"v" for index in range(count)]
         flags, body = encode_columns(Columns(values))
-        assert decode_columns(flags, count, body).values == values
+        assert Columns(*decode_columns(flags, count, body)).values == values
 
 
 def test_zero_records_have_zero_bytes() -> None:
     columns = Columns([], keys=[], headers=[], timestamp_deltas=[], offset_deltas=[])
     flags, body = encode_columns(columns)
     assert body == b""
-    decoded = decode_columns(flags, 0, body)
+    decoded = Columns(*decode_columns(flags, 0, body))
     assert [list(column) for column in decoded if column is not None] == [[]] * 5
 
 
@@ -157,3 +158,23 @@ def test_another_count_than_the_body_has_is_corrupt(count: int) -> None:
 def test_a_contradiction_is_corrupt_and_named(flags: int, count: int, body: bytes, reason: str) -> None:
     with pytest.raises(CorruptBatch, match=reason):
         decode_columns(flags, count, body)
+
+
+@pytest.mark.parametrize("keys", [None, [b"k", b"", b"key"]])
+@pytest.mark.parametrize("deltas", [None, (0, -1, 1 << 40)])
+def test_the_usual_columns_are_decoded_only_from_a_body_of_exactly_their_size(keys, deltas) -> None:
+    columns = Columns([b"", b"value", b"v"], keys, None, deltas)
+    flags, body = encode_columns(columns)
+    assert decode_columns(flags, 3, body) == columns
+    for damaged in [body + b"x", *(body[:size] for size in range(len(body)))]:
+        with pytest.raises(CorruptBatch):
+            decode_columns(flags, 3, damaged)
+
+
+def test_header_names_that_repeat_wholly_or_partly_stay_with_their_records() -> None:
+    choices = [(), ("",), ("a",), ("b",), ("a", "a"), ("ab", "c"), ("a", "bc"), ("é",)]
+    for records in product(choices, repeat=3):
+        headers = [Headers((name, b"%d" % at) for name in names) for at, names in enumerate(records)]
+        columns = Columns([b""] * 3, None, headers)
+        flags, body = encode_columns(columns)
+        assert decode_columns(flags, 3, body) == columns

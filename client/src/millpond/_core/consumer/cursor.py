@@ -8,7 +8,7 @@ is given.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -153,7 +153,8 @@ class FetchAsk(NamedTuple):
     ping: int
 
 
-class FetchedPart(NamedTuple):
+@dataclass(slots=True)
+class FetchedPart:
     """What one message of a broker has for one subscription."""
 
     handle: int
@@ -171,7 +172,7 @@ class FetchedPart(NamedTuple):
     """
     ends: tuple[int, int] | None = None
     """The last stable offset and the high watermark, if batches are read as they are stored."""
-    aborted: Sequence[int] = ()
+    aborted: Container[int] = ()
     """The base offsets of aborted batches, if batches are read as they are stored."""
     leader_epoch: int | None = None
     """In a leader's first answer: the epoch that belongs to the offset of the subscription. With

@@ -15,32 +15,31 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
 
 
-class FetchedBatch(NamedTuple):
+class FetchedBatch:
     """A batch with a valid checksum. Its records from `start` on, and before `stop`, are for the user."""
 
-    cursor: Cursor
-    generation: int
-    session: int
-    """The id of the session that delivered the batch."""
-    batch: Batch
-    start: int
-    stop: int | None
-    unreadable: MillpondError | None = None
-    """Why the batch cannot be decoded, if that is already known."""
-    is_aborted: bool = False
-    """Whether the batch's transaction was aborted. Only set for readers of batches as they are stored."""
-
-    @property
-    def next_offset(self) -> int:
-        """The offset after the batch, at which reading continues."""
-        end = self.batch.header.next_offset
-        return end if self.stop is None else min(end, self.stop)
-
-    @property
-    def leader_epoch(self) -> int | None:
+    def __init__(  # noqa: PLR0917 - called for each batch, and keywords are slower
+        self, cursor: Cursor, generation: int, session: int, batch: Batch, start: int, stop: int | None
+    ) -> None:
+        self.cursor = cursor
+        self.generation = generation
+        self.session = session
+        """The id of the session that delivered the batch."""
+        self.batch = batch
+        self.size_bytes = len(batch.data)
+        self.start = start
+        header = batch.header
+        end = header.base_offset + header.last_offset_delta + 1
+        self.next_offset = end if stop is None or stop > end else stop
+        """The offset at which reading continues after the batch, or stops inside it."""
+        self.is_whole = start <= header.base_offset and self.next_offset == end
+        """Whether all records of the batch are for the user."""
+        self.leader_epoch = header.leader_epoch if header.leader_epoch >= 0 else None
         """The epoch of the leader that appended the batch, if known."""
-        epoch = self.batch.header.leader_epoch
-        return epoch if epoch >= 0 else None
+        self.unreadable: MillpondError | None = None
+        """Why the batch cannot be decoded, if that is already known."""
+        self.is_aborted = False
+        """Whether the batch's transaction was aborted. Only set for readers of batches as they are stored."""
 
 
 class FetchedGap(NamedTuple):
@@ -98,12 +97,16 @@ class FetchBuffer:
         """Add an item at the end."""
         self._items.append(item)
         if isinstance(item, FetchedBatch):
-            self.bytes += len(item.batch.data)
+            self.bytes += item.size_bytes
 
-    def has_batch_next(self) -> bool:
-        """Whether the oldest item is a batch, and its partition was not moved since it was fetched."""
+    def pop_batch(self) -> FetchedBatch | None:
+        """Remove and return the oldest item if it is a batch whose partition was not moved since."""
         item = self._items[0] if self._items else None
-        return isinstance(item, FetchedBatch) and item.generation == item.cursor.generation
+        if not isinstance(item, FetchedBatch) or item.generation != item.cursor.generation:
+            return None
+        self._items.popleft()
+        self.bytes -= item.size_bytes
+        return item
 
     def has_stale_next(self) -> bool:
         """Whether the oldest item's partition was moved or removed since the item was fetched."""
@@ -116,6 +119,6 @@ class FetchBuffer:
             return None
         item = self._items.popleft()
         if isinstance(item, FetchedBatch):
-            self.bytes -= len(item.batch.data)
+            self.bytes -= item.size_bytes
             assert self.bytes >= 0, "every batch was counted when it was added"
         return item

@@ -44,7 +44,7 @@ from millpond._core.consumer.fetch_buffer import (
 from millpond._core.consumer.nearest import AGAIN_SECONDS, nearest
 from millpond._core.consumer.whole import lacks_records, may_hide_transaction
 from millpond._core.retry import Backoff
-from millpond.wire.batch import Batch, parse_batch
+from millpond.wire.batch import Batch
 from millpond.wire.compacted import is_lost
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -56,7 +56,7 @@ from millpond.wire.errors import (
     Unauthenticated,
     UnsupportedFormat,
 )
-from millpond.wire.header import CRC_START, BatchHeader, parse_header
+from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
 from millpond.wire.record import TopicPartition
 
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
@@ -109,9 +109,11 @@ class Fetcher:
         """
         self._jitter = jitter
         self._last_session = 0
-        self._brokers = 1
-        """The number of brokers, and so of possible streams. The buffer is shared among all of them from the
-        start, because credit that was granted to a stream cannot be taken back.
+        self.may_be_failing = False
+        """False if no cursor has failures, so that nobody needs to search the cursors for them."""
+        self._share_bytes = 0
+        """The most credit of one stream. `plan` divides the buffer among all brokers from the start, because
+        credit that was granted to a stream cannot be taken back.
         """
 
     # --- partitions ------------------------------------------------------------------------------------
@@ -207,7 +209,8 @@ class Fetcher:
     def plan(self, view: ClusterView, now: float) -> list[FetcherSession]:
         """Subscribe each cursor at its leader. Returns new sessions, which the caller must open."""
         opened: list[FetcherSession] = []
-        self._brokers = max(1, len(view.brokers))
+        brokers = max(1, len(view.brokers))
+        self._share_bytes = min(self._buffer_bytes // brokers, STREAM_CREDIT_BYTES_MAX) or 1
         live = {session.broker: session for session in self.sessions.values() if not session.closing}
         for cursor in self.cursors.values():
             if cursor.is_idle:
@@ -334,12 +337,20 @@ class Fetcher:
         if cursor.last_error is None:
             cursor.failing_since = now
         cursor.last_error = error
+        self._back_off(cursor, now)
+
+    def _back_off(self, cursor: Cursor, now: float) -> None:
+        self.may_be_failing = True
         cursor.failures += 1
         cursor.retry_at = now + RETRY.delay_s(cursor.failures, self._jitter())
 
-    def _clear_failures(self, cursor: Cursor) -> None:
-        cursor.failures = 0
-        cursor.last_error = None
+    def _clear_settled_failures(self, session: FetcherSession, now: float) -> None:
+        """An idle partition sends no records to prove that it works again, so time does."""
+        for cursor in session.cursors.values():
+            if now - cursor.attached_at >= SETTLED_SECONDS:
+                cursor.failures = 0
+                cursor.last_error = None
+        self.may_be_failing = any(cursor.failures for cursor in self.cursors.values())
 
     # --- requests ---------------------------------------------------------------------------------------
 
@@ -371,7 +382,7 @@ class Fetcher:
         """
         if session.closing:
             return 0
-        share = min(self._buffer_bytes // self._brokers, STREAM_CREDIT_BYTES_MAX) or 1
+        share = self._share_bytes
         outstanding = session.outstanding_bytes
         is_supplied = outstanding >= BATCH_BYTES_MAX_DEFAULT
         grant_bytes_min = max(GRANT_BYTES_MIN, session.credit_bytes_max // GRANTS_PER_LIMIT)
@@ -409,8 +420,8 @@ class Fetcher:
                 continue
             if part.error is None:
                 self._update_log_bounds(cursor, part)
-            if cursor.fetched_all:  # it was `is_doubtful`, and subscribed only to confirm its position
-                self._detach(cursor)
+            if cursor.stop_at is not None and cursor.fetched_all:
+                self._detach(cursor)  # it was `is_doubtful`, and subscribed only to confirm its position
                 continue
             if part.batches:
                 self._buffer_batches(session, cursor, part, now)
@@ -419,10 +430,8 @@ class Fetcher:
                 is_subscribed = cursor.session == session.id and cursor.handle == part.handle
                 if is_subscribed:
                     self._on_subscription_ended(session, cursor, part.error, part, now)
-        # An idle partition sends no records to prove that it works again, so time does.
-        for cursor in session.cursors.values():
-            if (cursor.failures or cursor.last_error) and now - cursor.attached_at >= SETTLED_SECONDS:
-                self._clear_failures(cursor)
+        if self.may_be_failing:
+            self._clear_settled_failures(session, now)
 
     def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:
         """Note where the log begins and ends.
@@ -430,7 +439,8 @@ class Fetcher:
         A follower may know less than the broker before it did, so its values can only raise the ends. An
         answer of the leader also confirms the cursor's position.
         """
-        cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
+        if part.compacted_to:
+            cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
         if cursor.follows:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)
             cursor.ends = _later_ends(cursor.ends, part.ends)
@@ -478,46 +488,42 @@ class Fetcher:
     def _buffer_batches(self, session: FetcherSession, cursor: Cursor, part: FetchedPart, now: float) -> None:
         """Verify the batches of a part and add them to the buffer, each after any gap before it."""
         data = memoryview(part.batches)
-        aborted = frozenset(part.aborted)
         at = 0
         while at < len(data):
             try:
                 batch, unreadable = _batch_at(data, at)
-                _check_batch_offsets(cursor, batch.header, part)
+                header = batch.header
+                next_offset = header.next_offset
+                skips_offsets = header.base_offset > cursor.fetch_offset
+                if skips_offsets or next_offset > part.high_watermark:
+                    _check_batch_offsets(cursor, header, part)
             except CorruptBatch as error:
                 self._on_corrupt_batch(cursor, error, now)
                 return
-            header = batch.header
             size_bytes = len(batch.data)
-            next_offset = header.next_offset
             at += size_bytes
             if next_offset <= cursor.fetch_offset:
                 continue
-            if not self._check_for_gap(cursor, header, part.log_start):
+            if skips_offsets and not self._check_for_gap(cursor, header, part.log_start):
                 return
             is_given_up = not header.record_count and is_lost(header)
             if is_given_up and not self._skip_lost_records(cursor, header, part):
                 return
             if part.compacted_to:
                 self._move_end_past_compaction(cursor, header, part)
-            fetched = FetchedBatch(
-                cursor,
-                cursor.generation,
-                session.id,
-                batch,
-                cursor.fetch_offset,
-                cursor.stop_at,
-                unreadable,
-                header.base_offset in aborted,
+            item = FetchedBatch(
+                cursor, cursor.generation, session.id, batch, cursor.fetch_offset, cursor.stop_at
             )
-            self.buffer.push(fetched)
+            item.unreadable = unreadable
+            item.is_aborted = header.base_offset in part.aborted
+            self.buffer.push(item)
             session.buffered_bytes += size_bytes
             cursor.fetch_offset = next_offset
-            cursor.fetched_epoch = fetched.leader_epoch
+            cursor.fetched_epoch = item.leader_epoch
             cursor.floating = False
-            cursor.corrupt = 0
-            self._clear_failures(cursor)
-            if cursor.fetched_all:
+            cursor.corrupt = cursor.failures = 0
+            cursor.last_error = None
+            if cursor.stop_at is not None and cursor.fetched_all:
                 self._detach(cursor)
                 return
 
@@ -657,7 +663,14 @@ class Fetcher:
         while self.buffer.has_stale_next():
             item = self.buffer.pop()
             if isinstance(item, FetchedBatch) and item.session in self.sessions:
-                self.sessions[item.session].buffered_bytes -= len(item.batch.data)
+                self.sessions[item.session].buffered_bytes -= item.size_bytes
+
+    def pop_batch(self) -> FetchedBatch | None:
+        """Return the next item if it is a batch for the user. Any other item stays in the buffer."""
+        item = self.buffer.pop_batch()
+        if item is not None and item.session in self.sessions:
+            self.sessions[item.session].buffered_bytes -= item.size_bytes
+        return item
 
     def pop(self, now: float) -> Fetched | None:
         """Return the next item for the user, or None. After an error, the partition is fetched again."""
@@ -665,15 +678,14 @@ class Fetcher:
             if isinstance(item, FetchedBatch):
                 session = self.sessions.get(item.session)
                 if session is not None:
-                    session.buffered_bytes -= len(item.batch.data)
+                    session.buffered_bytes -= item.size_bytes
             if item.cursor is None:
                 return item
             if item.generation != item.cursor.generation:
                 continue  # fetched before a seek, or for a partition that was removed
             if isinstance(item, FetchedError):
                 item.cursor.halted = False
-                item.cursor.failures += 1
-                item.cursor.retry_at = now + RETRY.delay_s(item.cursor.failures, self._jitter())
+                self._back_off(item.cursor, now)
             return item
         return None
 
@@ -698,16 +710,20 @@ def _batch_at(data: memoryview, at: int) -> tuple[Batch, MillpondError | None]:
     Raises CorruptBatch if the batch is damaged, so that its end is not certain.
     """
     header = parse_header(data, at)
-    piece = data[at : at + max(0, header.size_bytes)]
+    size_bytes = LENGTH_END + header.batch_length
+    piece = data[at : at + size_bytes]
+    if size_bytes < HEADER_BYTES or len(piece) != size_bytes:
+        raise CorruptBatch(reason=f"a batch of {size_bytes} bytes in {len(piece)}")
+    unreadable = None
     try:
-        return parse_batch(piece), None
+        check_header(header)
     except UnsupportedFormat as error:
-        # This version does not support the batch, but it is intact: reading can continue after it.
-        if len(piece) != header.size_bytes or crc32c(piece[CRC_START:]) != header.crc:
-            raise CorruptBatch(reason="checksum") from None
-        if header.last_offset_delta < 0:
-            raise CorruptBatch(reason="a batch that ends before it begins") from None
-        return Batch(header, piece), error
+        unreadable = error  # if the batch is intact, reading can continue after it
+    if crc32c(piece[CRC_START:]) != header.crc:
+        raise CorruptBatch(reason="checksum")
+    if header.last_offset_delta < 0:
+        raise CorruptBatch(reason="a batch that ends before it begins")
+    return Batch(header, piece), unreadable
 
 
 def _check_batch_offsets(cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:

@@ -3,10 +3,10 @@
 The position of a partition is the first record that the user has not got yet, whether records are read one by
 one, polled, or as batches. The *current batch* is the one from which the user took a record last.
 
-For iteration, `load_ready` appends the records of further batches to those of the current one, so that small
-batches share the cost of a request. These batches stay queued, and change no position, until the user takes
-their first record. Iteration deserializes each record only when it is taken: a model that is freed before the
-next one is created costs half as much, in garbage collection and cache misses.
+For iteration, `load_ready` decodes the buffered batches in one loop, straight to one list of records, so that
+small batches share the cost of a request. These batches stay queued, and change no position, until the user
+takes their first record. Iteration deserializes each record only when it is taken: a model that is freed
+before the next one is created costs half as much, in garbage collection and cache misses.
 
 `millpond.consumer` takes the records. In a group, `share` reads the positions to decide what to commit.
 """
@@ -14,19 +14,23 @@ next one is created costs half as much, in garbage collection and cache misses.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedDivergence, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.record_batch import (
+    Form,
     Reading,
     RecordBatch,
+    Records,
     Refused,
+    as_batch,
+    decode_fetched,
     deserialize_batch,
     deserialize_record,
-    open_batch,
 )
 from millpond._core.serdes import is_stateless
 from millpond.wire.batch import declared_body_bytes
@@ -43,12 +47,14 @@ record, and save little.
 """
 
 
-class _Part(NamedTuple):
+@dataclass(slots=True)
+class _Part:
     """A decoded batch, or a piece of one that bad records divide."""
 
     source: FetchedBatch
-    content: RecordBatch[Any, Any] | Refused | None
-    """None if nothing of the batch is for the user, as with a transaction's marker."""
+    content: Records | Refused
+    """Empty if nothing of the batch is for the user, as with a transaction's marker."""
+    next_offset: int
     is_raw: bool
     """Whether the deserializers have yet to be applied."""
 
@@ -56,7 +62,7 @@ class _Part(NamedTuple):
     def record_count(self) -> int:
         """The number of records that the user will get from this part."""
         is_current = self.source.generation == self.source.cursor.generation
-        return len(self.content) if is_current and isinstance(self.content, RecordBatch) else 0
+        return len(self.content) if is_current and not isinstance(self.content, Refused) else 0
 
 
 class RecordReader(Generic[K, V]):
@@ -82,19 +88,18 @@ class RecordReader(Generic[K, V]):
         """How often a log has turned out to lack records that were read."""
         self._fetcher = fetcher
         self._reading = reading
-        self._raw_reading = Reading(deliver_bad=reading.deliver_bad)
-        self._has_deserializers = reading != self._raw_reading
+        self._has_deserializers = reading.decode_key is not None or reading.decode_value is not None
         self._iterates_raw = True
         self._on_gap = on_gap
         self._on_divergence = on_divergence
-        self.on_batch: Callable[[RecordBatch[K, V]], None] | None = None
+        self.on_batch: Callable[[Records], None] | None = None
         """Called once with each batch that is reached. For appended batches, `catch_up` calls it."""
         self.passes_over: Callable[[FetchedBatch], bool] | None = None
         """If set, a batch for which this returns True is skipped (rule 61)."""
-        self._batch: RecordBatch[K, V] | None = None
-        """The current batch."""
+        self._current: _Part | None = None
+        """The current batch. Its cursor's `next_offset` moves only when the reader leaves it."""
         self._source: FetchedBatch | None = None
-        """What the current batch was decoded from."""
+        """The batch that was reported to `on_batch` last."""
         self._batch_end = 0
         """The index in `records` after the current batch. Later records are those of the first `_parts`."""
         self._cursor: Cursor | None = None
@@ -145,9 +150,7 @@ class RecordReader(Generic[K, V]):
         """
         at = self.at
         while self._batch_end < at <= len(self.records):
-            self._advance(self._parts.popleft())
-            assert self._batch is not None, "only batches are appended"
-            self._batch_end += len(self._batch.offsets)
+            self._batch_end += len(self._advance(self._parts.popleft()))
         return at
 
     def unload_later_batches(self) -> None:
@@ -169,10 +172,11 @@ class RecordReader(Generic[K, V]):
         """Set `records` to those of the next batch. Returns False if there is none. Raises the errors of
         `take`.
         """
-        batch = self._next_batch(now, is_lazy=False, keeps_raw=keeps_raw)
+        form: Form = "columns" if self._has_deserializers and not keeps_raw else "list"
+        batch = self._next_batch(now, form, keeps_raw=keeps_raw)
         if batch is None:
             return False
-        self.records = batch.records()
+        self.records = batch if isinstance(batch, list) else batch.records()
         self._batch_end = len(self.records)
         return True
 
@@ -180,24 +184,26 @@ class RecordReader(Generic[K, V]):
         """As `load`, and append the batches that follow, up to anything else, such as an error or a gap."""
         if not self.load(now, keeps_raw=self._iterates_raw):
             return False
+        if self.is_raw != self._has_deserializers:
+            return True  # the following batches are not deserialized yet
+        records, parts, loaded = self.records, self._parts, self.loaded_cursors
         size_bytes = 0
-        while len(self.records) < READY_RECORDS and size_bytes < READY_BYTES:
-            index = len(self.loaded_cursors)
-            if index == len(self._parts):
-                if not self._fetcher.buffer.has_batch_next():
+        while len(records) < READY_RECORDS and size_bytes < READY_BYTES:
+            if len(loaded) == len(parts):
+                if (item := self._fetcher.pop_batch()) is None:
                     break
-                self._unpack_next(now, is_lazy=False)
-            source, batch, is_raw = self._parts[index]
-            if not isinstance(batch, RecordBatch) or batch.errors:
+                self._decode(item, "list")
+            part = parts[len(loaded)]
+            source = part.source
+            is_current = source.generation == source.cursor.generation
+            if not (is_current and isinstance(part.content, list) and part.content):
                 break
-            if is_raw != self.is_raw or source.generation != source.cursor.generation:
-                break
-            self.records += batch.records()
-            self.loaded_cursors.append(source.cursor)
+            records += part.content
+            loaded.append(source.cursor)
             size_bytes += declared_body_bytes(source.batch)
         return True
 
-    def read_ahead(self, records_min: int, missing: int, now: float) -> int:
+    def read_ahead(self, records_min: int, missing: int) -> int:
         """Decode batches until `records_min` records are ready. This frees the buffer, and moves no position.
 
         Returns how many records are missing; 0 also if something else, such as an error, comes next.
@@ -212,9 +218,9 @@ class RecordReader(Generic[K, V]):
             self._fetcher.drop_stale()
             if not self._fetcher.buffer:
                 return missing
-            if not self._fetcher.buffer.has_batch_next():
+            if (item := self._fetcher.pop_batch()) is None:
                 break
-            self._unpack_next(now, is_lazy=False)
+            self._decode(item, "columns" if self._has_deserializers else "list")
             missing -= self._parts[-1].record_count
         return 0
 
@@ -241,66 +247,75 @@ class RecordReader(Generic[K, V]):
         Errors are raised at their place among the records. After a DeserializationError, the position is past
         the bad record.
         """
-        batch = self._next_batch(now, is_lazy=not self._has_deserializers, keeps_raw=False)
-        if batch is not None and self._cursor is not None:
-            self._cursor.loaded_to = batch.next_offset
-        return batch
+        batch = self._next_batch(now, "columns" if self._has_deserializers else "packed", keeps_raw=False)
+        if batch is None or (part := self._current) is None:
+            return None
+        part.source.cursor.loaded_to = part.next_offset
+        return as_batch(batch, part.next_offset)
 
-    def _next_batch(self, now: float, *, is_lazy: bool, keeps_raw: bool) -> RecordBatch[K, V] | None:
+    def _next_batch(self, now: float, form: Form, *, keeps_raw: bool) -> Records | None:
         if self._deferred_error is not None:
             error = self._deferred_error
             self._deferred_error = None
             self._deferred_cursor = None
             raise error
-        self._unload()
-        while self._batch is None and (self._parts or self._unpack_next(now, is_lazy=is_lazy)):
-            if not self._parts:
+        if self.records or self._current is not None:
+            self._unload()
+        parts = self._parts
+        while parts or self._unpack_next(now, form):
+            if not parts:
                 continue  # it was a gap or a divergence
-            source, content, is_raw = self._parts[0]
+            part = parts[0]
+            source = part.source
             if source.generation != source.cursor.generation:
-                self._parts.popleft()
-            elif is_raw and not keeps_raw:
-                assert isinstance(content, RecordBatch), "only batches are raw"
-                self._reach(source, content)
-                pieces = deserialize_batch(content, self._reading)
-                self._parts.popleft()
-                self._parts.extendleft(_Part(source, piece, is_raw=False) for piece in reversed(pieces))
-            else:
-                self._advance(self._parts.popleft())
-        return self._batch
+                parts.popleft()
+            elif part.is_raw and not keeps_raw:
+                assert not isinstance(part.content, Refused), "only records are raw"
+                self._reach(source, part.content)
+                pieces = deserialize_batch(as_batch(part.content, part.next_offset), self._reading)
+                parts.popleft()
+                parts.extendleft(
+                    _Part(source, each, each.next_offset, is_raw=False) for each in reversed(pieces)
+                )
+            elif batch := self._advance(parts.popleft()):
+                return batch
+        return None
 
     def _unload(self) -> None:
         """Empty `records`. The rest of the current batch becomes the next part."""
         self.unload_later_batches()
-        unread = len(self.records) - self.at
-        if self._batch is not None and self._source is not None and unread > 0:
-            rest = self._batch.slice(len(self._batch) - unread, len(self._batch))
-            self._parts.appendleft(_Part(self._source, rest, self.is_raw))
-            self._source.cursor.next_offset = rest.offsets[0]
-            self._batch = None
-        self._finish_batch()
+        if (part := self._current) is not None:
+            self._current = None
+            part.content = rest = self.records[self.at :]
+            part.source.cursor.next_offset = rest[0].offset if rest else part.next_offset
+            if rest:
+                self._parts.appendleft(part)
         self.records = []
         self.at = self._batch_end = 0
 
-    def _advance(self, part: _Part) -> None:
-        """Finish the current batch, and move to a part. Raises the error of a bad record."""
-        self._finish_batch()
-        source, content, self.is_raw = part
+    def _advance(self, part: _Part) -> Records:
+        """Make a part the current batch, and return its records. Raises the error of a bad record."""
+        if (finished := self._current) is not None:
+            finished.source.cursor.next_offset = finished.next_offset
+            self._current = None
+        source, content = part.source, part.content
+        self.is_raw = part.is_raw
         cursor = self._cursor = source.cursor
         cursor.read_epoch = source.leader_epoch
-        if isinstance(content, RecordBatch):
-            self._reach(source, content)
-            self._batch = content
-            cursor.loaded_to = content.offsets[-1] + 1
-        elif content is None:
-            cursor.next_offset = source.next_offset
-        else:
+        if isinstance(content, Refused):
             self._error_cursor = cursor
             self._position_before_error = cursor.next_offset
-            cursor.next_offset = cursor.loaded_to = content.next_offset
+            cursor.next_offset = cursor.loaded_to = part.next_offset
             raise content.error
+        if content:
+            self._reach(source, content)
+            cursor.loaded_to = (content[-1].offset if isinstance(content, list) else content.offsets[-1]) + 1
+            self._current = part
+        else:
+            cursor.next_offset = part.next_offset
+        return content
 
-    def _reach(self, source: FetchedBatch, batch: RecordBatch[K, V]) -> None:
+    def _reach(self, source: FetchedBatch, batch: Records) -> None:
         """Report a batch to `on_batch`, unless it is a piece of the one that was reported last."""
         if source is not self._source:
             self._source = source
@@ -320,8 +335,8 @@ class RecordReader(Generic[K, V]):
         if cursor is self._cursor:
             if at < self._batch_end:
                 return self.records[at].offset
-            if self._batch is not None:
-                return self._batch.next_offset
+            if self._current is not None:
+                return self._current.next_offset
         return cursor.next_offset
 
     def moved(self, cursor: Cursor) -> None:
@@ -332,7 +347,7 @@ class RecordReader(Generic[K, V]):
         if cursor is self._cursor:
             self.records = []
             self.at = self._batch_end = 0
-            self._batch = self._cursor = None
+            self._current = self._cursor = None
 
     def pause(self, cursor: Cursor) -> None:
         """Deliver no more records of a partition. Records that the program has received are not affected."""
@@ -341,15 +356,9 @@ class RecordReader(Generic[K, V]):
         if cursor is self._cursor:
             self.records = self.records[: self.at]
             self._batch_end = len(self.records)
-            self._batch = None
+            self._current = None
 
-    def _finish_batch(self) -> None:
-        """Finish the current batch and update the partition's position."""
-        if self._batch is not None and self._cursor is not None:
-            self._cursor.next_offset = self._batch.next_offset
-        self._batch = None
-
-    def _unpack_next(self, now: float, *, is_lazy: bool) -> bool:
+    def _unpack_next(self, now: float, form: Form) -> bool:
         """Handle the fetcher's next item: decode a batch into `_parts`, pass a gap or a divergence, or raise
         an error. Returns False if the buffer is empty.
         """
@@ -357,7 +366,7 @@ class RecordReader(Generic[K, V]):
         if item is None:
             return False
         if isinstance(item, FetchedBatch):
-            self._decode(item, is_lazy=is_lazy)
+            self._decode(item, form)
             return True
         if isinstance(item, FetchedError):
             self._error_cursor = item.cursor
@@ -377,25 +386,31 @@ class RecordReader(Generic[K, V]):
         self._on_divergence(item)
         return True
 
-    def _decode(self, item: FetchedBatch, *, is_lazy: bool) -> None:
-        """Add one part to `_parts`. `is_lazy`: see `open_batch`."""
+    def _decode(self, item: FetchedBatch, form: Form) -> None:
+        """Add one part to `_parts`."""
         is_skipped = self.passes_over is not None and self.passes_over(item)
-        contents = [] if is_skipped else open_batch(item, self._raw_reading, is_lazy=is_lazy)
+        content = [] if is_skipped else decode_fetched(item, self._reading, form)
         if item.cursor.times is not None:
-            item.cursor.times = _widen_time_range(item.cursor.times, contents)
-        content = contents[0] if contents else None  # only deserializers divide a batch
-        is_raw = self._has_deserializers and isinstance(content, RecordBatch) and not content.errors
-        self._parts.append(tuple.__new__(_Part, (item, content, is_raw)))
+            item.cursor.times = _widen_time_range(item.cursor.times, content)
+        is_raw = self._has_deserializers and _has_good_records(content)
+        self._parts.append(_Part(item, content, item.next_offset, is_raw))
 
 
-def _widen_time_range(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:
-    """The smallest range that covers `times` and the timestamps of the parts."""
+def _has_good_records(content: Records | Refused) -> bool:
+    if isinstance(content, list):
+        return bool(content)
+    return isinstance(content, RecordBatch) and not content.errors
+
+
+def _widen_time_range(times: range, content: Records | Refused) -> range:
+    """The smallest range that covers `times` and the timestamps of the content."""
     timestamps = [times[0], times[-1]] if times else []
-    for part in parts:
-        if isinstance(part, RecordBatch):
-            timestamps += part.timestamps
-        else:
-            timestamps.append(part.error.record.timestamp)
+    if isinstance(content, RecordBatch):
+        timestamps += content.timestamps
+    elif isinstance(content, Refused):
+        timestamps.append(content.error.record.timestamp)
+    else:
+        timestamps += [record.timestamp for record in content]
     if not timestamps:
         return times
     return range(min(timestamps), max(timestamps) + 1)

@@ -1,4 +1,4 @@
-"""Converts fetched batches to `RecordBatch`, with deserialized keys and values.
+"""Converts fetched batches to records or to a `RecordBatch`, with deserialized keys and values.
 
 A batch is processed as a whole, column by column. A *bad* record, which cannot be deserialized, is either
 delivered raw with its error, or it splits the batch into the records before it, the error, and the records
@@ -11,20 +11,29 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from itertools import repeat
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from millpond._core.consumer.arrow import ArrowSource, stream_capsule, struct_array
 from millpond._core.consumer.fetch_buffer import FetchedBatch
-from millpond._core.serdes import Decode, Deserializer, SerdeContext, decode_column, decode_with
-from millpond.wire.batch import Batch, DecodedBatch, decode_batch, offsets_of, timestamps_of, unpacked_body
-from millpond.wire.columns import encode_columns, packed_columns
+from millpond._core.serdes import Decode, Deserializer, SerdeContext, decode_column, decode_with, is_stateless
+from millpond.wire.batch import Batch, decode_batch, offsets_of, timestamps_of, unpacked_body
+from millpond.wire.columns import decode_columns, encode_columns, packed_columns
 from millpond.wire.errors import CorruptBatch, DeserializationError, MillpondError, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.record import NO_HEADERS, BadRecord, Headers, Record, TopicPartition, mark_consumed
+from millpond.wire.record import (
+    NO_HEADERS,
+    BadRecord,
+    Headers,
+    Record,
+    TopicPartition,
+    build_records,
+    mark_consumed,
+)
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+_ANY_VALUE: Final = SerdeContext("", "value")
 
 
 class RecordBatch(Generic[K, V]):
@@ -102,19 +111,8 @@ class RecordBatch(Generic[K, V]):
 
     def records(self) -> list[Record[K, V]]:
         """Return the batch as a list of records. They are created in C."""
-        # No Python code runs for each record: `zip` makes its fields, and `tuple.__new__` makes the Record
-        # without calling the constructor.
-        columns = zip(
-            repeat(self.topic),
-            repeat(self.partition),
-            self.offsets,
-            self.timestamps,
-            repeat(None) if self._keys is None else self._keys,
-            self.values,
-            repeat(NO_HEADERS) if self._headers is None else self._headers,
-            strict=False,
-        )
-        records: list[Record[K, V]] = list(map(tuple.__new__, repeat(Record), columns))
+        key = self.topic, self.partition
+        records = build_records(key, self.offsets, self.timestamps, self._keys, self.values, self._headers)
         for index, error in self.errors.items():
             records[index] = BadRecord.of(records[index], error)
         return records
@@ -192,6 +190,12 @@ class PackedBatch(RecordBatch[Any, Any]):
         return ArrowSource(self.topic, self.partition, self.offsets, timestamps, self._columns)
 
 
+Records: TypeAlias = list[Record[Any, Any]] | RecordBatch[Any, Any]
+"""Records of one batch."""
+Form: TypeAlias = Literal["list", "columns", "packed"]
+"""What to decode a batch to: a list of records, a `RecordBatch`, or if possible a `PackedBatch`."""
+
+
 class Refused(NamedTuple):
     """An error to raise in place of a record or a batch, and the offset after it."""
 
@@ -206,16 +210,18 @@ class Reading(NamedTuple):
     decode_value: Decode | None = None
     deliver_bad: bool = False
     """Whether bad records are delivered raw with their error, instead of raising it."""
+    has_value_context: bool = True
+    """False if `decode_value` ignores the topic and the headers, so that all records can share a context."""
 
     @classmethod
     def of(
         cls, key: Deserializer[Any] | None, value: Deserializer[Any] | None, *, deliver_bad: bool = False
     ) -> Reading:
         """Check the arguments `key_deserializer` and `value_deserializer`. Raises TypeError."""
+        decode_key = None if key is None else decode_with(key, "key_deserializer")
+        decode_value = None if value is None else decode_with(value, "value_deserializer")
         return cls(
-            None if key is None else decode_with(key, "key_deserializer"),
-            None if value is None else decode_with(value, "value_deserializer"),
-            deliver_bad,
+            decode_key, decode_value, deliver_bad, decode_value is None or not is_stateless(decode_value)
         )
 
 
@@ -223,42 +229,82 @@ def deserialize_record(raw: Record[Any, Any], reading: Reading) -> Record[Any, A
     """Deserialize the key and value of a single record. Raises DeserializationError."""
     # This runs for each record, so it avoids the named tuples' constructors, which are written in Python.
     topic, partition, offset, timestamp, key, value, headers = raw
-    decode_key, decode_value, _ = reading
+    decode_key, decode_value, _, has_value_context = reading
     field = "key"
     try:
         if decode_key is not None and key is not None:
             key = decode_key(key, tuple.__new__(SerdeContext, (topic, field, headers)))
         field = "value"
         if decode_value is not None and value is not None:
-            value = decode_value(value, tuple.__new__(SerdeContext, (topic, field, headers)))
+            context = (
+                tuple.__new__(SerdeContext, (topic, field, headers)) if has_value_context else _ANY_VALUE
+            )
+            value = decode_value(value, context)
     except Exception as error:  # the user's function may raise anything
         raise _deserialization_error(raw, field, error) from error
     return tuple.__new__(Record, (topic, partition, offset, timestamp, key, value, headers))
 
 
-def open_batch(
-    item: FetchedBatch, reading: Reading, *, is_lazy: bool = False
-) -> list[RecordBatch[Any, Any] | Refused]:
-    """Decode a fetched batch. The result is empty if none of its records is for the user.
+def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, Any] | Refused]:
+    """Decode and deserialize a fetched batch. The result is empty if none of its records is for the user."""
+    content = decode_fetched(item, reading, "columns")
+    if isinstance(content, list):
+        return []
+    if isinstance(content, Refused) or content.errors:
+        return [content]
+    return deserialize_batch(content, reading)
 
-    `is_lazy`: the batch is handed out as a whole, so the user may never need the objects of its records.
+
+def decode_fetched(item: FetchedBatch, reading: Reading, form: Form) -> Records | Refused:
+    """Decode the records of a batch that are for the user, without deserializing them.
+
+    In every `form`, the result is an empty list if there are none. A batch that cannot be decoded becomes a
+    `Refused`, or with `deliver_bad` a `RecordBatch` of one bad record.
     """
-    if item.batch.header.attributes & Attributes.CONTROL:
+    batch = item.batch
+    header = batch.header
+    if header.attributes & Attributes.CONTROL:
         return []  # such as a transaction's marker
+    key = item.cursor.key
     try:
         if item.unreadable is not None:
             raise item.unreadable
-        has_decoders = reading.decode_key or reading.decode_value
-        if is_lazy and not has_decoders and _is_read_whole(item):
-            packed = PackedBatch(item.cursor.key, item.batch)
-            return [packed] if packed else []
-        decoded = decode_batch(item.batch)
+        if form == "packed" and item.is_whole:
+            return PackedBatch(key, batch) or []
+        columns = decode_columns(
+            header.attributes, header.record_count, unpacked_body(batch), is_consumed=True
+        )
+        values, keys, headers, timestamp_deltas, offset_deltas = columns
+        offsets = offsets_of(header, offset_deltas)
     except (CorruptBatch, UnsupportedFormat) as error:
-        return [_undecodable_batch_result(item, error, reading)]
-    batch = _trim_to_read_range(item, decoded)
-    if not batch.offsets:
-        return []
-    return deserialize_batch(batch, reading) if has_decoders else [batch]
+        return _undecodable_batch_result(item, error, reading)
+    timestamps = timestamps_of(header, timestamp_deltas)
+    if form == "list" and item.is_whole:
+        return build_records(key, offsets, timestamps, keys, values, headers)
+    decoded: RecordBatch[Any, Any] = RecordBatch(
+        key, values, offsets, timestamps, keys=keys, headers=headers, next_offset=item.next_offset
+    )
+    if not item.is_whole:
+        decoded = decoded.slice(bisect_left(offsets, item.start), bisect_left(offsets, item.next_offset))
+    return decoded.records() if form == "list" else decoded or []
+
+
+def as_batch(records: Records, next_offset: int) -> RecordBatch[Any, Any]:
+    """Return the records as columns. There must be at least one."""
+    if isinstance(records, RecordBatch):
+        return records
+    columns: list[list[Any]] = [list(column) for column in zip(*records, strict=True)]
+    topics, partitions, offsets, timestamps, keys, values, headers = columns
+    return RecordBatch(
+        TopicPartition(topics[0], partitions[0]),
+        values,
+        offsets,
+        timestamps,
+        keys=keys,
+        headers=headers if any(headers) else None,
+        errors={index: record.error for index, record in enumerate(records) if record.error is not None},
+        next_offset=next_offset,
+    )
 
 
 def decode_own_batch(
@@ -301,32 +347,6 @@ def _undecodable_batch_result(
 
 def _marked(headers: Sequence[Headers] | None) -> list[Headers] | None:
     return None if headers is None else list(map(mark_consumed, headers))
-
-
-def _is_read_whole(item: FetchedBatch) -> bool:
-    """Whether neither the position nor the end of reading lies inside the batch."""
-    header = item.batch.header
-    return item.start <= header.base_offset and (item.stop is None or item.stop >= header.next_offset)
-
-
-def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatch[Any, Any]:
-    """Remove the records before the position and after the end of reading."""
-    whole: RecordBatch[Any, Any] = RecordBatch(
-        item.cursor.key,
-        decoded.values,
-        decoded.offsets,
-        decoded.timestamps,
-        keys=decoded.keys,
-        headers=_marked(decoded.headers),
-        next_offset=item.next_offset,
-    )
-    if _is_read_whole(item):
-        return whole
-    start = bisect_left(decoded.offsets, item.start)
-    stop = len(whole) if item.stop is None else bisect_left(decoded.offsets, item.stop)
-    if start == 0 and stop == len(whole):
-        return whole
-    return whole.slice(start, stop)
 
 
 def deserialize_batch(

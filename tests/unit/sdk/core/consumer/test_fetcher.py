@@ -521,7 +521,7 @@ def test_the_fetcher_delivers_every_record_once_through_all_faults(seed: int) ->
                 corrupted = bytearray(part.batches or b"?")
                 # The last byte: not a base offset, for which its place alone vouches (see the test on that).
                 corrupted[-1] ^= 1 << rng.randrange(8)
-                parts[-1] = part._replace(batches=bytes(corrupted) if part.batches else b"")
+                part.batches = bytes(corrupted) if part.batches else b""
             made.received(session, parts, now)
             if session.closing or (faults and rng.random() < 0.1):
                 del streams[number]

@@ -138,7 +138,7 @@ def test_a_fenced_member_misses_only_partitions_whose_records_it_received(taken)
 def test_a_batch_is_reported_once_and_only_if_it_is_reached():
     program = Program()
     reported = []
-    program.reader.on_batch = lambda batch: reported.append((batch.partition, *batch.offsets))
+    program.reader.on_batch = lambda batch: reported.append([(each.partition, each.offset) for each in batch])
     for partition, offset in (0, 0), (0, 2), (1, 0):
         program.table.deal(partition, offset, [b"0", b"1"])
     for _ in range(3):
@@ -146,4 +146,32 @@ def test_a_batch_is_reported_once_and_only_if_it_is_reached():
     program.reader.pause(program.table.cursors[1])
     assert program.take_batch()
     assert not program.take_batch()
-    assert reported == [(0, 0, 1), (0, 2, 3)]
+    assert reported == [[(0, 0), (0, 1)], [(0, 2), (0, 3)]]
+
+
+def test_batches_that_are_loaded_together_free_their_buffer_space():
+    table = Table()
+    for offset in range(3):
+        table.deal(0, offset, [b"a"])
+    assert table.hand.load_ready(0.0)
+    assert (table.fetcher.buffer.bytes, table.session.buffered_bytes) == (0, 0)
+
+
+def test_the_rest_of_loaded_records_keeps_its_errors_when_taken_as_columns():
+    table = Table(Reading.of(None, int, deliver_bad=True))
+    table.deal(1, 0, [b"0", b"1", b"bad"])
+    assert table.take_record() == 0
+    rest = table.hand.take(0.0)
+    assert (rest.partition, rest.offsets, rest.values, rest.next_offset) == (1, [1, 2], [1, b"bad"], 3)
+    assert list(rest.errors) == [1]
+    assert not rest.has_headers
+
+
+def test_the_unread_rest_of_a_revoked_batch_does_not_count_as_handed_out():
+    program = Program()
+    program.table.deal(0, 0, [b"0", b"1", b"2"])
+    program.iterate()
+    program.revoke(0)
+    program.ask()
+    assert program.reader.handed_out_to(program.table.cursors[0]) <= 1
+    assert program.commits() == {0: 1}

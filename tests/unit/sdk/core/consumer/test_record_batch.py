@@ -137,7 +137,8 @@ def test_a_damaged_batch_can_be_delivered_as_one_bad_record() -> None:
 
 @pytest.mark.parametrize("deliver_bad", [False, True])
 def test_a_batch_of_an_unknown_format_is_refused_or_delivered_as_one_bad_record(deliver_bad: bool) -> None:
-    item = fetched(placed([b"a"], 0))._replace(unreadable=UnsupportedFormat(what="magic 9"))
+    item = fetched(placed([b"a"], 0))
+    item.unreadable = UnsupportedFormat(what="magic 9")
     (part,) = open_batch(item, Reading(deliver_bad=deliver_bad))
     record = part.error.record if isinstance(part, Refused) else part.records()[0]
     assert isinstance(record.error, UnsupportedFormat)

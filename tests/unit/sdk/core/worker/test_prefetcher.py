@@ -94,7 +94,7 @@ async def test_all_messages_of_a_batch_that_cannot_be_read_are_failures(monkeypa
     def unsupported(_batch):
         raise UnsupportedFormat(what="a codec of tomorrow")
 
-    monkeypatch.setattr(record_batch, "decode_batch", unsupported)
+    monkeypatch.setattr(record_batch, "unpacked_body", unsupported)
     worker = Worker()
     worker.leases(1, [b"x", b"y", b"z"])
     messages = [worker.desk.take(lambda: 0.0) for _ in range(3)]
