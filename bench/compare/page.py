@@ -1,10 +1,11 @@
 """Fills the tables of docs/about/benchmarks.md and the README with what was measured: `make figures`.
 
-`compare.json` and `targets.json` have the figures.
+`compare.json` and `targets.json` have the figures. `--keyed FILE...` rewrites only the keyed results.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -39,7 +40,9 @@ KEYED_COLUMNS: Final = {
     "earlier": f"release `{RELEASED[-1]}`",
     "Kafka": "Kafka, `flush.messages=1`",
     "Kafka unsynced": "Kafka, not synced",
+    "NATS": "NATS, `sync_interval: always`",
 }
+CLUSTERS: Final = {1: "one broker", 3: "three brokers"}
 COMPARED: Final = Path("compare.json")
 Measured = Mapping[str, Any]
 
@@ -77,14 +80,22 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
 
 
 def keyed(found: Sequence[Measured]) -> Iterator[str]:
-    """Yield the lines of the table of keyed workloads on three brokers."""
-    cells = {
-        (each["work"], each["system"]): _figure(each) for each in found if each["setting"] == str(Setting(3))
-    }
-    yield f"| three brokers | {' | '.join(KEYED_COLUMNS.values())} |\n|{' --- |' * (len(KEYED_COLUMNS) + 1)}"
-    for name in KEYED:
-        title = WORKS[name].title + "; median, p99" * WORKS[name].is_latency
-        yield f"| {title} | {' | '.join(cells.get((name, system), '') for system in KEYED_COLUMNS)} |"
+    """Yield the lines of a table of keyed workloads for each cluster size, without empty rows or columns."""
+    separator = ""
+    for nodes, heading in CLUSTERS.items():
+        rows = [each for each in found if each["setting"] == str(Setting(nodes)) and each["work"] in KEYED]
+        if not rows:
+            raise SystemExit(f"Nothing was written, since there are no keyed results for {heading}")
+        cells = {(each["work"], each["system"]): _figure(each) for each in rows}
+        systems = [system for system in KEYED_COLUMNS if any(each["system"] == system for each in rows)]
+        yield f"{separator}| {heading} | {' | '.join(KEYED_COLUMNS[system] for system in systems)} |"
+        yield f"|{' --- |' * (len(systems) + 1)}"
+        for name in KEYED:
+            title = WORKS[name].title + "; median, p99" * WORKS[name].is_latency
+            figures = [cells.get((name, system), "") for system in systems]
+            if any(figures):
+                yield f"| {title} | {' | '.join(figures)} |"
+        separator = "\n"
 
 
 def _figure(measured: Measured) -> str:
@@ -108,12 +119,16 @@ def filled(page: str, name: str, lines: Iterator[str]) -> str:
     return re.sub(f"{re.escape(begin)}.*?{re.escape(end)}", lambda _: text, page, flags=re.DOTALL)
 
 
-def headlines(found: Sequence[Measured]) -> Iterator[str]:
-    """Yield the lines of the README's table."""
+def headlines(found: Sequence[Measured], readme: str) -> Iterator[str]:
+    """Yield the lines of the README's table. A row that was not measured stays as it is in `readme`."""
     ours = {(each["setting"], each["work"]): each for each in found if each["system"] == OURS}
     yield "| | one broker | three brokers |\n| --- | --- | --- |"
     for title, work, sync_ms in HEADLINES:
-        medians = [median(ours[str(Setting(nodes, sync_ms=sync_ms)), work]["rounds"]) for nodes in (1, 3)]
+        keys = [(str(Setting(nodes, sync_ms=sync_ms)), work) for nodes in CLUSTERS]
+        if not all(key in ours for key in keys):
+            yield from (line for line in readme.splitlines() if line.startswith(f"| {title} |"))
+            continue
+        medians = [median(ours[key]["rounds"]) for key in keys]
         unit = " ms" if WORKS[work].is_latency else ""
         yield f"| {title} | {' | '.join(two_digits(each) + unit for each in medians)} |"
 
@@ -130,6 +145,25 @@ def check_undisturbed(rows: Sequence[Measured]) -> None:
         raise SystemExit(f"Nothing was written, since other programs took over {CORES_MAX} cores:{listed}")
 
 
+def _write_headlines(found: Sequence[Measured]) -> None:
+    readme = README.read_text()
+    README.write_text(filled(readme, "figures", headlines(found, readme)))
+
+
+def write_keyed(reports: Sequence[Path]) -> None:
+    """Rewrite only the keyed results, unless one was disturbed. A later report overrides an earlier one."""
+    latest = {
+        (each["setting"], each["work"], each["system"]): each
+        for report in reports
+        for each in json.loads(report.read_text())["measured"]
+        if each["work"] in KEYED
+    }
+    found = list(latest.values())
+    check_undisturbed(found)
+    PAGE.write_text(filled(PAGE.read_text(), "keyed", keyed(found)))
+    _write_headlines(found)
+
+
 def main() -> None:
     """Rewrite the generated tables, unless the run was disturbed."""
     report = json.loads(COMPARED.read_text())
@@ -138,8 +172,13 @@ def main() -> None:
     page = filled(PAGE.read_text(), "compared", compared(report["measured"], report["machine"]))
     page = filled(page, "keyed", keyed(report["measured"]))
     PAGE.write_text(filled(page, "targets", asked(reached)))
-    README.write_text(filled(README.read_text(), "figures", headlines(report["measured"])))
+    _write_headlines(report["measured"])
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keyed", type=Path, nargs="+", metavar="FILE", help="results of `bench.compare`")
+    if files := parser.parse_args().keyed:
+        write_keyed(files)
+    else:
+        main()

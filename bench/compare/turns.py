@@ -268,13 +268,16 @@ def _result(work: Work, found: Found) -> float:
     return found["p50" if work.is_latency else "rate"]
 
 
-def _warm_up(contender: Contender, work: Work, plan: Plan) -> list[float]:
-    """Repeat a work until its results stop improving or the time is up, and return them."""
+def _warm_up(contender: Contender, work: Work, plan: Plan, seconds_min: float) -> list[float]:
+    """Repeat a work until its results stop improving or the time is up, and return them.
+
+    It takes at least `seconds_min`, since noise can hide a slow improvement for several rounds.
+    """
     if work.p99_ms_max:
         work = WORKS["steady-12"]  # the same load, without a search in each round
     results: list[float] = []
     deadline = time.monotonic() + plan.warm_seconds
-    earliest_end = deadline - plan.warm_seconds / 2  # noise can hide a slow improvement for several rounds
+    earliest_end = time.monotonic() + seconds_min
     while time.monotonic() < earliest_end or not is_warm([work.speed(each) for each in results]):
         if time.monotonic() >= deadline:
             print(f"NOT WARM: {contender.name} may still improve at {work.title}", flush=True)
@@ -297,9 +300,11 @@ def _take_turns(
     for _ in range(plan.rounds):
         for each, its in list(found.items()):
             try:
-                is_warmed = any(other.server is each.server for other in warm_ups)
-                if each.system.needs_warming and not is_warmed:
-                    warm_ups[each] = _warm_up(each, work, plan)
+                if each.system.needs_warming and each not in warm_ups:
+                    is_server_warm = any(other.server is each.server for other in warm_ups)
+                    warm_ups[each] = _warm_up(
+                        each, work, plan, 0 if is_server_warm else plan.warm_seconds / 2
+                    )
                 syncs = each.disk.syncs
                 its.append(each.round(work, plan.seconds))
                 if setting.sync_ms and work.is_latency and each.disk.syncs == syncs:

@@ -1,4 +1,7 @@
-"""NATS with JetStream, with nats-py. A stream is what a partition is elsewhere."""
+"""NATS with JetStream, with nats-py. A stream is what a partition is elsewhere.
+
+Keyed records go to one stream, with the key in the subject, which is how NATS keeps each key's order.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import nats
-from nats.js.api import AckPolicy, ConsumerConfig, RetentionPolicy
+from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolicy
 
 from bench.compare.processes import START_SECONDS_MAX, output, ports, program, running, until_listening
 from bench.compare.settings import Setting
@@ -47,7 +50,8 @@ class Nats(Client):
     async def open(self, *, is_prompt: bool) -> None:
         del is_prompt
         self._connection = await nats.connect(self.address["servers"])
-        self._stream = self._connection.jetstream(timeout=60, publish_async_max_pending=1_000_000)
+        pending_max = UNDER_WAY_MAX // self.setting.producers if self.purpose == "keyed" else 1_000_000
+        self._stream = self._connection.jetstream(timeout=60, publish_async_max_pending=pending_max)
 
     async def close(self) -> None:
         await self._stream.publish_async_completed()
@@ -60,7 +64,7 @@ class Nats(Client):
             try:
                 await self._connection.jetstream(timeout=2).add_stream(
                     name=self.topic,
-                    subjects=[self.topic],
+                    subjects=[f"{self.topic}.*" if self.purpose == "keyed" else self.topic],
                     num_replicas=self.setting.nodes,
                     retention=retention,
                 )
@@ -118,6 +122,20 @@ class Nats(Client):
         async for message in subscription.messages:
             note(message.data)
             await message.ack()
+
+    async def prime(self) -> None:
+        for _ in range(self.setting.partitions):
+            await self._stream.publish(f"{self.topic}.prime", b"0")
+
+    async def offer_keyed(self, key: bytes, value: bytes) -> None:
+        await self._stream.publish_async(f"{self.topic}.{key.decode()}", value)
+
+    async def follow_keyed(self, note: Note) -> None:
+        subscription = await self._stream.subscribe(
+            f"{self.topic}.*", ordered_consumer=True, deliver_policy=DeliverPolicy.NEW
+        )
+        async for message in subscription.messages:
+            note(message.data)
 
 
 async def _fetch(subscription: Any, count: int) -> list[Any]:
