@@ -12,7 +12,7 @@ from tests.sim.cluster.script import health_problems, play, replica, state_of, v
 
 @pytest.fixture(autouse=True)
 def every_write_goes_to_the_journal(monkeypatch):
-    monkeypatch.setattr(group_sync, "OWN_ROUNDS_MAX", 0)
+    monkeypatch.setattr(group_sync, "OWN_SYNCS_MAX", 0)
     monkeypatch.setattr(group_sync, "JOURNAL_LOGS_MIN", 1)
 
 

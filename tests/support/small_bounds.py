@@ -77,7 +77,7 @@ def busy_journal(seed: int) -> Iterator[None]:
     with ExitStack() as stack:
         if seed >= JOURNAL_FROM and random.random() < 0.5:
             for each in (
-                (group_sync, "OWN_ROUNDS_MAX", random.choice((0, 0, 1))),
+                (group_sync, "OWN_SYNCS_MAX", random.choice((0, 0, 1))),
                 (group_sync, "JOURNAL_LOGS_MIN", 1),
                 (group_sync, "JOURNAL_LOGS_MAX", 3),
                 (journal, "FILE_BYTES", random.choice((4000, 1 << 20))),

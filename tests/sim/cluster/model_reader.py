@@ -114,7 +114,6 @@ class ModelReader(Client):
                     )
                 )
             return False
-        assert fetched.bounds is not None, "bounds come with whatever is no error"
         records = tuple(
             (offset, value) for offset, value in decoded(fetched.batches) if offset >= self.next_offset
         )
@@ -126,7 +125,7 @@ class ModelReader(Client):
                 process=self.name,
                 partition=self._name,
                 records=records,
-                high_watermark=fetched.bounds.high_watermark,
+                high_watermark=fetched.high_watermark,
                 session=session,
             )
         )

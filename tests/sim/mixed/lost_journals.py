@@ -41,7 +41,7 @@ class JournalFaults:
         self._unreported: str | None = None
         """What was last done to the journal, until the broker has reported it."""
         if NOT_BESIDE.isdisjoint(context.faults):
-            context.patches.enter_context(patch.multiple(group_sync, OWN_ROUNDS_MAX=0, JOURNAL_LOGS_MIN=1))
+            context.patches.enter_context(patch.multiple(group_sync, OWN_SYNCS_MAX=0, JOURNAL_LOGS_MIN=1))
             context.awaited.append(self._outstanding)
             self._plan()
 

@@ -20,6 +20,7 @@ All replicas of the broker:
     replica_manager         creates, finds and deletes replicas; builds and runs the other parts
     metadata_view           what the metadata say about this broker and its replicas
     roles                   makes a replica lead, follow or stand by
+    append_coalescer        lets the small batches of many producers share a write
     upkeep                  periodic retention, checkpoints, and retries of failed logs
     idempotency             expires idempotency keys, and bounds their memory
     health_monitor          collects the broker's health problems
@@ -28,7 +29,6 @@ Other brokers:
 
     leader_stream           the streams from followers: answers and pushes
     follower_stream         the streams to leaders
-    gathering               lets their acknowledgements share a message
     isr_requests            asks the controller to change an ISR, or to end a leadership
     recovered               tells the controller what the logs have after a stop
     confirming              confirms that this broker still leads

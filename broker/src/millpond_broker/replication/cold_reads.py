@@ -98,15 +98,15 @@ class ReadAhead:
         self._reads = reads
         # At most one chunk for each subscription, oldest first. Only the first PER_STREAM are read; the
         # others wait for their turn.
-        self._chunks: dict[Watcher, _Chunk] = {}
+        self.chunks: dict[Watcher, _Chunk] = {}
 
     @property
     def size_bytes(self) -> int:
         """The size of the chunks that are being read, or wait to be taken."""
-        if not self._chunks:
+        if not self.chunks:
             return 0
         size_bytes = 0
-        for chunk in islice(self._chunks.values(), PER_STREAM):
+        for chunk in islice(self.chunks.values(), PER_STREAM):
             chunk_bytes = chunk.plan.bytes_max
             if chunk.batches:  # a single batch may be larger than the planned size
                 chunk_bytes = max(chunk_bytes, chunk.batches[0].batch.header.size_bytes)
@@ -116,18 +116,18 @@ class ReadAhead:
     @property
     def has_batches(self) -> bool:
         """Whether a chunk waits for its reader, and no longer for the disk."""
-        return any(chunk.batches is not None for chunk in islice(self._chunks.values(), PER_STREAM))
+        return any(chunk.batches is not None for chunk in islice(self.chunks.values(), PER_STREAM))
 
     def start_over(self) -> None:
         """Drop all chunks, and wake their readers."""
-        readers = list(self._chunks)
+        readers = list(self.chunks)
         self.close()
         for reader in readers:
             reader.wake()
 
     def has(self, reader: Watcher) -> bool:
         """Whether a chunk was planned for this reader."""
-        return reader in self._chunks
+        return reader in self.chunks
 
     def take(
         self, reader: Reader, log: Log, offsets: range, bytes_max: int, *, is_cold: bool = False
@@ -138,7 +138,7 @@ class ReadAhead:
         An empty list means that the reader is to read the log itself. None means that it has to wait, and is
         woken. With `is_cold`, the caller knows that pages are missing, whatever a probe says.
         """
-        chunk = self._chunks.get(reader)
+        chunk = self.chunks.get(reader)
         if chunk is not None and chunk.batches is not None:
             is_outdated = not log.still_has(chunk.plan, offsets.start)
             if is_outdated:
@@ -149,8 +149,8 @@ class ReadAhead:
             plan = log.plan_cold_read(offsets, bytes_max, now, is_cold=is_cold)
             if plan is None:
                 return []
-            chunk = self._chunks[reader] = _Chunk(log, plan, reader)
-            if len(self._chunks) <= PER_STREAM:
+            chunk = self.chunks[reader] = _Chunk(log, plan, reader)
+            if len(self.chunks) <= PER_STREAM:
                 self._reads.add(chunk)
         if chunk.batches is None:
             return None
@@ -170,10 +170,10 @@ class ReadAhead:
 
     def forget(self, reader: Watcher) -> None:
         """Drop what was read for a reader, and give its turn to the next."""
-        if reader not in self._chunks:
+        if reader not in self.chunks:
             return
-        oldest = list(islice(self._chunks.values(), PER_STREAM + 1))
-        chunk = self._chunks.pop(reader)
+        oldest = list(islice(self.chunks.values(), PER_STREAM + 1))
+        chunk = self.chunks.pop(reader)
         self._reads.discard(chunk)
         had_turn = chunk in oldest[:PER_STREAM]
         if had_turn and len(oldest) > PER_STREAM:
@@ -181,6 +181,6 @@ class ReadAhead:
 
     def close(self) -> None:
         """Drop all chunks, without waking their readers."""
-        while self._chunks:
-            _, chunk = self._chunks.popitem()
+        while self.chunks:
+            _, chunk = self.chunks.popitem()
             self._reads.discard(chunk)

@@ -9,8 +9,6 @@ Each `Partition` has one reader, as its `pushes`. It runs whenever a follower ha
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import attrgetter
-from typing import Final
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed
 from millpond_broker.core.replication.follower_progress import Followers
@@ -19,8 +17,6 @@ from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.replication.preloader import Preloader
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import beginning_at
-
-_FRAMED: Final = attrgetter("framed")
 
 
 class PushReader:
@@ -61,9 +57,11 @@ class PushReader:
         if from_offset < log.log_end:
             if not bytes_max:
                 return None
-            if latest := self._latest.read(log, from_offset, bytes_max, log.log_end):
-                data = b"".join(map(_FRAMED, latest))
-                next_offset = latest[-1].batch.header.next_offset
+            latest, next_offset = self._latest.read_bytes(
+                log, from_offset, bytes_max, log.log_end, with_frames=True
+            )
+            if latest:
+                data = b"".join(latest)
             elif self._preloader.is_cached(from_offset, bytes_max, self._on_preloaded):
                 data, next_offset = self._read_framed(log, from_offset, bytes_max)
                 if from_offset < log.compacted_to:

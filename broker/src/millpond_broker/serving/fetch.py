@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -28,10 +28,11 @@ from millpond_broker.replication.cold_reads import ReadAhead
 from millpond_broker.replication.follower_reads import log_of_follower, read_as_follower
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.lag import hidden_offset_counter
-from millpond_broker.replication.partition import Bounds, Partition
+from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.serving.fetch_memory import FetchMemory, Share
 from millpond_broker.storage.in_file import BatchesInFile, NotResident
+from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 
 SUBSCRIPTIONS_MAX: Final = 20_000
@@ -60,13 +61,18 @@ class Ends(NamedTuple):
     high_watermark: int
 
 
-class Fetched(NamedTuple):
+@dataclass(slots=True)
+class Fetched:
     """A response for one subscription. An error ends the subscription, and so does `diverged_at`."""
 
     handle: int
-    batches: bytes
-    bounds: Bounds | None
-    error: MillpondError | None
+    log_start: int = 0
+    high_watermark: int = 0
+    """Where the partition ends for this subscription. In its last response, this and `log_start` are 0."""
+    batches: bytes = b""
+    size_bytes: int = 0
+    """The size of the batches, even if they are `in_file`."""
+    error: MillpondError | None = None
     diverged_at: int | None = None
     """The offset from which the log lacks records that the consumer has read."""
     compacted_to: int = 0
@@ -88,13 +94,9 @@ class Fetched(NamedTuple):
     OffsetOutOfRange: the one that belongs to the log start.
     """
 
-    @property
-    def size_bytes(self) -> int:
-        """The size of the batches."""
-        return len(self.batches) if self.in_file is None else self.in_file.size_bytes
 
-
-class FetchMessage(NamedTuple):
+@dataclass(slots=True)
+class FetchMessage:
     """One message for the consumer. `pong` is 0 if no ping was received."""
 
     fetched: list[Fetched]
@@ -118,8 +120,8 @@ class Subscription:
         "is_uncommitted",
         "next_offset",
         "partition",
-        "sent_bounds",
         "sent_ends",
+        "sent_log_start",
         "session",
     )
 
@@ -148,8 +150,8 @@ class Subscription:
         self.is_ready = False
         # Whether the last batches that were sent were large. Only then are the next ones left in their file.
         self.has_large_batches = False
-        # The bounds that were last sent. None before the first response, which is sent even without records.
-        self.sent_bounds: Bounds | None = None
+        # What was last sent. None before the first response, which is sent even without records.
+        self.sent_log_start: int | None = None
         self.sent_ends: Ends | None = None
 
     def wake(self) -> None:
@@ -196,6 +198,9 @@ class FetchSession:
         self._error: MillpondError | None = None
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
+        self.flush: Callable[[], None] = lambda: self.wake()  # noqa: PLW0108 - `wake` is set later
+        """Called instead of `wake` by a round that has records for this stream. It may call `take`."""
+        self._deliver = partitions.rounds.deliver.add
         self.hold: Final = Hold(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
         """Pauses the reading of batches while the consumer is over its quota."""
         self._has_room = asyncio.Event()
@@ -285,9 +290,9 @@ class FetchSession:
         if not subscription.is_ready:
             subscription.is_ready = True
             self._ready.append(subscription)
-            if self._read_ahead.size_bytes:
+            if self._read_ahead.chunks:
                 self._count_memory()
-            self.wake()
+            self._deliver(self.flush)
 
     def has_room(self) -> bool:
         """Whether the next request may be read."""
@@ -312,7 +317,7 @@ class FetchSession:
     def _end_subscription(
         self, handle: int, error: MillpondError | None, diverged_at: int | None = None
     ) -> None:
-        self._end_with(Fetched(handle, b"", None, error, diverged_at))
+        self._end_with(Fetched(handle, error=error, diverged_at=diverged_at))
 
     def _end_out_of_range(self, subscription: Subscription, error: OffsetOutOfRange) -> None:
         """End a subscription with all that its consumer needs in order to continue at the log start."""
@@ -320,9 +325,7 @@ class FetchSession:
         count_hidden_offsets = hidden_offset_counter(partition)
         hidden = count_hidden_offsets(error.offset, error.log_start)
         epoch = partition.epoch_at_log_start()
-        self._end_with(
-            Fetched(subscription.handle, b"", None, error, hidden_offsets=hidden, leader_epoch=epoch)
-        )
+        self._end_with(Fetched(subscription.handle, error=error, hidden_offsets=hidden, leader_epoch=epoch))
 
     def _end_with(self, last: Fetched) -> None:
         self.stop(last.handle)
@@ -341,8 +344,9 @@ class FetchSession:
             raise self._error
         if self._input_ended:
             return None
-        self._unsent_bytes = 0
-        self._count_memory()
+        if self._share.size_bytes or self._read_ahead.chunks:
+            self._unsent_bytes = 0
+            self._count_memory()
         fetched: list[Fetched] = []
         if self._ready or self._last_responses:
             fetched = self._collect_responses()
@@ -412,130 +416,114 @@ class FetchSession:
             self._has_room.set()
         return answers
 
-    def _read(
-        self, subscription: Subscription, bytes_max: int
-    ) -> tuple[list[StoredBatch], BatchesInFile | None, Bounds] | None:
-        """Return a subscription's next batches and the partition's bounds, or None while the batches are
-        being read from the disk. The batches are either in the list, or still in their file.
-
-        Raises the errors of reading, such as OffsetOutOfRange and NotLeader.
-        """
-        partition = subscription.partition
-        offset = subscription.next_offset
-        follows = subscription.follows
-        partition.check_restored()
-        end = partition.high_watermark if subscription.is_uncommitted else partition.stable_end
-        if follows is None:
-            log, _ = partition.leading()
-        else:
-            log = log_of_follower(partition, follows)
-
-        # The first choice is to leave large batches in their file.
-        is_cold = False
-        expects_large_batches = subscription.has_large_batches and offset < end
-        if expects_large_batches and not self._read_ahead.has(subscription):
-            room_bytes = self.room_for_files()
-            if room_bytes is not None:
-                self._file_room_bytes = room_bytes
-                file_bytes_max = min(bytes_max, room_bytes - self._unsent_bytes)
-                try:
-                    in_file = log.find_in_file(range(offset, end), file_bytes_max)
-                    if in_file is not None:
-                        return [], in_file, Bounds(log.log_start, end, log.log_end)
-                except NotResident:
-                    is_cold = True
-
-        # Batches that are not in memory are read by a thread, so that the loop does not wait (rule 70).
-        stored: list[StoredBatch] | None = []
-        if offset < end and not partition.is_recent(offset):
-            stored = self._read_ahead.take(subscription, log, range(offset, end), bytes_max, is_cold=is_cold)
-        else:
-            self._read_ahead.forget(subscription)
-        if stored is None:
-            return None
-
-        # All others are read here.
-        if not stored:
-            if follows is None:
-                stored = partition.read(offset, bytes_max, end)
-            elif offset < end:
-                stored = read_as_follower(partition, log, range(offset, end), bytes_max)
-        return stored, None, Bounds(log.log_start, end, log.log_end)
-
     def _read_subscription(self, subscription: Subscription, bytes_max: int) -> Fetched | None:
         """Read the next batches for one subscription; None if there is nothing to send."""
         partition = subscription.partition
+        offset = subscription.next_offset
         try:
-            read = self._read(subscription, bytes_max)
+            partition.check_restored()
+            if subscription.follows is None:
+                log, _ = partition.leading()
+            else:
+                log = log_of_follower(partition, subscription.follows)
+            end = partition.high_watermark if subscription.is_uncommitted else partition.stable_end
+            fetched = Fetched(subscription.handle, log.log_start, end)
+            count = self._read(subscription, log, bytes_max, fetched)
         except OffsetOutOfRange as error:
             self._end_out_of_range(subscription, error)
             return None
         except MillpondError as error:
             self._end_subscription(subscription.handle, error)
             return None
-        if read is None:
+        if count is None:
             return None
-        stored, in_file, bounds = read
 
-        ends = None
+        if count and subscription.next_offset < end:
+            subscription.is_ready = True
+            self._ready.append(subscription)  # `take` is called again after each message
+        else:
+            partition.watch(subscription)
         if subscription.is_as_stored:
-            ends = Ends(partition.stable_end, partition.high_watermark)
-        sent_ends = subscription.sent_ends
-        subscription.sent_ends = ends
-        sent_bounds = subscription.sent_bounds
-        epoch = None
-        if sent_bounds is None and subscription.follows is None:  # a leader's first response (rule 3)
-            epoch = partition.epoch_for(subscription.next_offset)
+            fetched.ends = Ends(partition.stable_end, partition.high_watermark)
+        if subscription.sent_log_start is None and subscription.follows is None:
+            fetched.leader_epoch = partition.epoch_for(offset)  # a leader's first response (rule 3)
+        if count:
+            subscription.has_large_batches = fetched.size_bytes >= count * LARGE_BYTES
+            self._metrics.fetched(partition.name.topic, count, fetched.size_bytes)
+            if log.options.compaction is not None:
+                fetched.compacted_to = min(_compacted_to(partition, log), end)
+        elif fetched.log_start == subscription.sent_log_start and fetched.ends == subscription.sent_ends:
+            return None  # a response without batches is sent at first, and then only if these have moved
+        subscription.sent_log_start = fetched.log_start
+        subscription.sent_ends = fetched.ends
+        return fetched
 
-        if not stored and in_file is None:
-            partition.watch(subscription)
-            # A response without batches is sent at first, and then only if the log start or `ends` have
-            # moved.
-            is_same_start = sent_bounds is not None and bounds.log_start == sent_bounds.log_start
-            if is_same_start and ends == sent_ends:
-                return None
-            subscription.sent_bounds = bounds
-            return Fetched(subscription.handle, b"", bounds, None, ends=ends, leader_epoch=epoch)
+    def _read(self, subscription: Subscription, log: Log, bytes_max: int, into: Fetched) -> int | None:
+        """Put a subscription's next batches into its response, and advance its offset. Return their number,
+        or None while they are being read from the disk.
 
-        batches = b""
-        if in_file is None:
-            stored = with_gaps_marked(partition, subscription.next_offset, stored)
-            if subscription.is_uncommitted or subscription.is_as_stored:
-                batches = b"".join([item.batch.data for item in stored])
-            else:
-                batches = b"".join(partition.without_aborted(stored))
+        Raises the errors of reading, such as OffsetOutOfRange and NotLeader.
+        """
+        partition = subscription.partition
+        offset = subscription.next_offset
+        end = into.high_watermark
+
+        # The batches of the latest rounds are in memory, and have no gaps.
+        batches: Sequence[bytes | memoryview]
+        batches, next_offset = partition.latest.read_bytes(log, offset, bytes_max, end, with_frames=False)
+        if not batches or log.producers.transactions.aborted or self._read_ahead.chunks:
+            stored = self._read_log(subscription, log, range(offset, end), bytes_max)
+            if isinstance(stored, BatchesInFile):
+                into.in_file = stored
+                into.size_bytes = stored.size_bytes
+                subscription.next_offset = stored.next_offset
+                return len(stored.batches)
+            if not stored:
+                return None if stored is None else 0
+            stored = with_gaps_marked(partition, offset, stored)
             next_offset = stored[-1].batch.header.next_offset
-            count = len(stored)
-            size_bytes = len(batches)
-        else:
-            next_offset = in_file.next_offset
-            count = len(in_file.batches)
-            size_bytes = in_file.size_bytes
+            if subscription.is_uncommitted or subscription.is_as_stored:
+                batches = [item.batch.data for item in stored]
+            else:
+                batches = partition.without_aborted(stored)
+            if subscription.is_as_stored and not subscription.is_uncommitted:
+                into.aborted = partition.aborted_among(stored)
+        into.batches = b"".join(batches)
+        into.size_bytes = len(into.batches)
         subscription.next_offset = next_offset
-        subscription.has_large_batches = size_bytes >= count * LARGE_BYTES
-        subscription.sent_bounds = bounds
-        if subscription.next_offset < bounds.high_watermark:
-            self.ready(subscription)
+        return len(batches)
+
+    def _read_log(
+        self, subscription: Subscription, log: Log, offsets: range, bytes_max: int
+    ) -> list[StoredBatch] | BatchesInFile | None:
+        """Return the first batches at these offsets, or None while they are being read from the disk."""
+        partition = subscription.partition
+
+        # The first choice is to leave large batches in their file.
+        is_cold = False
+        if offsets and subscription.has_large_batches and not self._read_ahead.has(subscription):
+            room_bytes = self.room_for_files()
+            if room_bytes is not None:
+                self._file_room_bytes = room_bytes
+                try:
+                    in_file = log.find_in_file(offsets, min(bytes_max, room_bytes - self._unsent_bytes))
+                    if in_file is not None:
+                        return in_file
+                except NotResident:
+                    is_cold = True
+
+        # Batches that are not in memory are read by a thread, so that the loop does not wait (rule 70).
+        if offsets and not partition.is_recent(offsets.start):
+            stored = self._read_ahead.take(subscription, log, offsets, bytes_max, is_cold=is_cold)
+            if stored is None or stored:
+                return stored
         else:
-            partition.watch(subscription)
-        self._metrics.fetched(partition.name.topic, count, size_bytes)
-        compacted_to = min(_compacted_to(partition), bounds.high_watermark)
-        aborted: tuple[int, ...] = ()
-        if subscription.is_as_stored and not subscription.is_uncommitted:
-            aborted = partition.aborted_among(stored)
-        return Fetched(
-            subscription.handle,
-            batches,
-            bounds,
-            None,  # error
-            None,  # diverged_at
-            compacted_to,
-            0,  # hidden_offsets
-            ends,
-            aborted,
-            in_file,
-            epoch,
-        )
+            self._read_ahead.forget(subscription)
+
+        # All others are read here.
+        if subscription.follows is None:
+            return partition.read(offsets.start, bytes_max, offsets.stop)
+        return read_as_follower(partition, log, offsets, bytes_max) if offsets else []
 
     def close(self) -> None:
         """Release all subscriptions after the stream has ended."""
@@ -548,11 +536,8 @@ class FetchSession:
         self._memory.leave(self._share)
 
 
-def _compacted_to(partition: Partition) -> int:
-    """Return how far compaction may have compared keys in a partition; 0 if it is not compacted (rule 24)."""
-    log = partition.log
-    if log is None or log.options.compaction is None:
-        return 0
+def _compacted_to(partition: Partition, log: Log) -> int:
+    """Return how far compaction may have compared keys in a compacted partition (rule 24)."""
     if partition.damage.repaired_at is not None and partition.leader is not None:
         # The source replica of the repair may have been ahead of this log.
         return max(log.compacted_to, partition.leader.epoch_start)

@@ -3,7 +3,7 @@
 Invariants:
 
 - The batches of a stream reach each partition in the order in which they arrived.
-- A batch gets at most one result. Results that are known at the same time are sent in one message.
+- A batch gets at most one result. The results of a round are sent in one message (rule 75).
 - Two limits bound the unacknowledged bytes: one for the stream and one for all streams of the broker. While a
   limit is reached, the broker does not read from the stream, which blocks the sender.
 
@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
@@ -27,11 +27,10 @@ from millpond.wire.needs import Need
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.observe.recent_batches import WrittenBatch
+from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Appended, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
-from millpond_broker.serving.append_coalescer import BATCH_BYTES_MAX, AppendCoalescer
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
@@ -41,9 +40,11 @@ TURN_BATCHES: Final = 64
 Each batch costs a write, and then as much again in pushes and acknowledgements."""
 
 _DATA: Final = attrgetter("data")
+_SIZE: Final = attrgetter("size_bytes")
 
 
-class Batch(NamedTuple):
+@dataclass(slots=True)
+class Batch:
     """One batch of a request. The client chooses the `id`."""
 
     id: int
@@ -59,18 +60,30 @@ class Batch(NamedTuple):
     need: Need = "new work"
 
 
-class Result(NamedTuple):
-    """The result of a batch. If there is an error, the offset has no meaning."""
+@dataclass(slots=True)
+class Result:
+    """The result of a batch. Until that is known, this is the batch's `AckReceiver` and its `Sender`."""
 
     id: int
-    base_offset: int
-    error: MillpondError | None
-    append_time: int | None = None
-    """The timestamp that the broker gave the records, if it replaced the client's."""
-    log_start: int | None = None
-    """The partition's log start at the append. None with an error."""
-    leader_epoch: int = 0
-    """The epoch of the leader that acknowledges the batch. 0 with an error."""
+    session: ProduceSession
+    size_bytes: int = 0
+    arrival: tuple[float, int] = (0.0, 0)
+    """The monotonic time and the cluster's time (ms) at which the request was received."""
+    appended: Appended | None = None
+    appended_at: float = 0.0
+    error: MillpondError | None = None
+
+    @property
+    def base_offset(self) -> int:
+        """The offset of the first record. It has no meaning if there is an error."""
+        return 0 if self.appended is None else self.appended.base_offset
+
+    def note_append(self, partition: Partition, outcome: Appended | MillpondError) -> None:
+        self.session.coalesced_was_appended(self, partition, outcome)
+
+    def settle(self, error: MillpondError | None) -> None:
+        self.error = error
+        self.session.settled(self)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,13 +97,12 @@ class ProduceLimits:
 
 
 class Backlog:
-    """What all produce streams of a broker share: the count of their unacknowledged bytes, the streams that
-    wait because there are too many, and the `AppendCoalescer`.
+    """What all produce streams of a broker share: the count of their unacknowledged bytes, and the streams
+    that wait because there are too many.
     """
 
     def __init__(self, limits: ProduceLimits) -> None:
         self.limits = limits
-        self.coalescer: Final = AppendCoalescer()
         self.unanswered_bytes = 0
         # One future for each stream that waits for room, so no more than there are streams.
         self._waiting: set[asyncio.Future[None]] = set()
@@ -129,54 +141,6 @@ class Backlog:
                 self._waiting.discard(waiter)
 
 
-_NOT_APPENDED: Final = Appended(0, 0, is_duplicate=False, settled=False, log_start=0)
-
-
-class _PendingBatch:
-    """A batch whose client waits for its result.
-
-    It is the `AckReceiver` that the partition calls when the batch is acknowledged or has failed, and the
-    `Sender` that the `AppendCoalescer` calls when it has appended the batch.
-    """
-
-    __slots__ = (
-        "append",
-        "appended_at",
-        "batch_id",
-        "leader_epoch",
-        "partition",
-        "received_at",
-        "received_ms",
-        "session",
-        "size_bytes",
-    )
-
-    def __init__(
-        self,
-        session: ProduceSession,
-        partition: Partition,
-        batch_id: int,
-        size_bytes: int,
-        arrival: tuple[float, int],
-    ) -> None:
-        """`arrival` has the monotonic time and the cluster's time (ms) at which the batch was received."""
-        self.session = session
-        self.partition = partition
-        self.batch_id = batch_id
-        self.size_bytes = size_bytes
-        self.received_at, self.received_ms = arrival
-        # Set right after the append, before the batch can be acknowledged.
-        self.append = _NOT_APPENDED
-        self.appended_at = 0.0
-        self.leader_epoch = 0
-
-    def appended(self, partition: Partition, outcome: Appended | MillpondError) -> None:
-        self.session.coalesced_was_appended(self, partition, outcome)
-
-    def settle(self, error: MillpondError | None) -> None:
-        self.session.settled(self, error)
-
-
 class ProduceSession:
     """The batches of one stream. `offer` takes them, and `take` returns their results."""
 
@@ -206,8 +170,8 @@ class ProduceSession:
         """Whether the disk has room for this many bytes, whatever they are. If so, `check_room` is only
         called for topics with a depth.
         """
-        self._coalesced = 0
-        """How many batches of this stream wait in the `AppendCoalescer`: 0 or 1."""
+        self._is_coalescing = False
+        """Whether a batch of this stream waits in the `AppendCoalescer`. Only one may."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
         self._unappended: deque[Batch] = deque()
@@ -223,14 +187,13 @@ class ProduceSession:
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self.flush: Callable[[], None] = lambda: self.wake()  # noqa: PLW0108 - `wake` is set later
-        """Called instead of `wake` when the last unanswered batch has succeeded, so that no other result
-        could share the message. It may call `take` before it returns.
-        """
+        """Called instead of `wake` by a round that has results for this stream. It may call `take`."""
+        # The appended batches that the current round has settled.
+        self._settled: list[Result] = []
         self._has_room: asyncio.Event | None = None
         """Set when the stream's own limits may allow reading again. None until `room` has had to wait."""
-        # The batches that are appended or in the coalescer, and have no result yet: their size and number.
+        # The size of the batches that are appended or in the coalescer, and have no result yet.
         self._unanswered_bytes = 0
-        self._unanswered = 0
         self._input_ended = False
         self._error: MillpondError | None = None
         self._closed = False
@@ -326,77 +289,72 @@ class ProduceSession:
             return  # the end of the stream tells the client that the outcome of these batches is unknown
         acks = self._acks
         is_answered = acks is not Acks.NONE
-        coalescer = self._backlog.coalescer
+        coalescer = self._partitions.coalescer
         now_ms = self._clock.now_ms()
         arrival = (self._received_at, now_ms - int(1000 * (self._clock.monotonic() - self._received_at)))
         has_space = self.has_space(sum(map(len, map(_DATA, batches))))
         allowed_topic_id = None
         has_depth = False
         for batch in batches:
-            batch_id, topic_id, number, data, first_epoch, follows, _ = batch
+            result = Result(batch.id, self, len(batch.data), arrival)
             try:
-                if topic_id != allowed_topic_id:
-                    self._check_may_write(topic_id)
-                    allowed_topic_id = topic_id
-                    has_depth = self.has_depth(topic_id)
-                partition = self._partitions.find(topic_id, number)
-                pending = _PendingBatch(self, partition, batch_id, len(data), arrival)
+                if batch.topic_id != allowed_topic_id:
+                    self._check_may_write(batch.topic_id)
+                    allowed_topic_id = batch.topic_id
+                    has_depth = self.has_depth(batch.topic_id)
+                partition = self._partitions.find(batch.topic_id, batch.partition)
                 is_coalesced = False
                 if coalescer.has_begun(partition):
                     is_coalesced = acks is Acks.ALL and not has_depth and self._may_coalesce(batch)
                     if not is_coalesced:
                         coalescer.append_now(partition)  # this batch must not overtake those that wait there
-                if follows is not None:
-                    _check_producer_is_known(partition, batch, follows)
+                if batch.follows is not None:
+                    _check_producer_is_known(partition, batch, batch.follows)
                 if has_depth or not has_space:
                     self._check_room(partition, batch)
                 if is_coalesced:
-                    self._count_unanswered(pending.size_bytes)
-                    self._coalesced += 1
-                    coalescer.add(partition, data, pending)
+                    self._is_coalescing = True
+                    coalescer.add(partition, batch.data, result)
+                elif is_answered:
+                    self._note_append(
+                        result, partition.produce(batch.data, acks, result, batch.first_epoch, now_ms)
+                    )
+                else:
+                    partition.produce(batch.data, acks, None, batch.first_epoch, now_ms)
                     continue
-                receiver = pending if is_answered else None
-                appended = partition.produce(data, acks, receiver, first_epoch, now_ms)
             except MillpondError as error:
                 self._reject(batch, error)
                 continue
-            if is_answered:
-                self._count_unanswered(pending.size_bytes)
-                self._note_append(pending, appended)
-
-    def _reject(self, batch: Batch, error: MillpondError) -> None:
-        self._count_refusal(batch.topic_id, error.code, error.code)
-        if self._acks is not Acks.NONE:
-            self._add_result(Result(batch.id, 0, error))
+            self._unanswered_bytes += result.size_bytes
+            self._backlog.unanswered_bytes += result.size_bytes
 
     def _may_coalesce(self, batch: Batch) -> bool:
         """Whether a batch may wait in the coalescer, to share a write with batches of other streams."""
         if batch.follows is not None or batch.first_epoch is not None:
             return False  # `Partition.produce_together` has no checks for these
-        return len(batch.data) <= BATCH_BYTES_MAX and not self._coalesced
+        return 0 < len(batch.data) <= BATCH_BYTES_MAX and not self._is_coalescing
 
     def coalesced_was_appended(
-        self, pending: _PendingBatch, partition: Partition, outcome: Appended | MillpondError
+        self, result: Result, partition: Partition, outcome: Appended | MillpondError
     ) -> None:
         """Take the outcome of a batch that the coalescer has appended, or has failed to append."""
-        self._coalesced -= 1
+        self._is_coalescing = False
         if isinstance(outcome, MillpondError):
             self._count_refusal(partition.topic_id, outcome.code, outcome.code)
-            self.settled(pending, outcome)
+            result.settle(outcome)
         else:
-            self._note_append(pending, outcome)
+            self._note_append(result, outcome)
 
-    def _note_append(self, pending: _PendingBatch, appended: Appended) -> None:
-        pending.append = appended
-        pending.appended_at = self._clock.monotonic()
-        pending.leader_epoch = pending.partition.last_epoch
+    def _note_append(self, result: Result, appended: Appended) -> None:
+        result.appended = appended
+        result.appended_at = self._clock.monotonic()
         if appended.settled:
-            self.settled(pending, None, may_flush=False)  # the rest of its message may share the response
+            self.settled(result)
 
-    def _count_unanswered(self, size_bytes: int) -> None:
-        self._unanswered += 1
-        self._unanswered_bytes += size_bytes
-        self._backlog.unanswered_bytes += size_bytes
+    def _reject(self, batch: Batch, error: MillpondError) -> None:
+        self._count_refusal(batch.topic_id, error.code, error.code)
+        if self._acks is not Acks.NONE:
+            self._add_error(batch.id, error)
 
     def hold_back(self, batch_id: int, topic_id: bytes, reason: str) -> None:
         """Refuse a batch that exceeds its sender's quota. The error is retriable, so the client sends the
@@ -404,7 +362,7 @@ class ProduceSession:
         """
         error = BrokerNotReady(reason=reason)
         self._count_refusal(topic_id, error.code, ErrorCode.QUOTA_EXCEEDED)
-        self._add_result(Result(batch_id, 0, error))
+        self._add_error(batch_id, error)
 
     def _count_refusal(self, topic_id: bytes, code: ErrorCode, cause: ErrorCode) -> None:
         """Count a refused batch: by the `code` that the client gets, and for its topic by the true
@@ -419,37 +377,44 @@ class ProduceSession:
             self.admit(topic_id)
         check_not_internal(topic_id)
 
-    def settled(self, pending: _PendingBatch, error: MillpondError | None, *, may_flush: bool = True) -> None:
-        """Record the result of a batch that was counted as unanswered, and release its bytes."""
-        self._unanswered -= 1
-        self._unanswered_bytes -= pending.size_bytes
-        self._backlog.remove(pending.size_bytes)
+    def _add_error(self, batch_id: int, error: MillpondError) -> None:
+        self._results.append(Result(batch_id, self, error=error))
+        self.wake()
+
+    def settled(self, result: Result) -> None:
+        """Add the result of an accepted batch to this round's response."""
+        if not self._settled:
+            self._partitions.rounds.respond.add(self._respond)
+        self._settled.append(result)
+
+    def _respond(self) -> None:
+        """Release the batches that this round has settled, and send their results."""
+        settled, self._settled = self._settled, []
+        now = self._clock.monotonic()
+        size_bytes = sum(map(_SIZE, settled))
+        self._unanswered_bytes -= size_bytes
+        self._backlog.remove(size_bytes)
+        if not self._closed:
+            self._results += settled
+            self.flush()
         if self._has_room is not None:
             self._has_room.set()
-        append = pending.append
-        if self._closed:
-            pass
-        elif error is not None:
-            self._add_result(Result(pending.batch_id, append.base_offset, error, append.append_time))
-        else:
-            position = (pending.batch_id, append.base_offset)
-            details = (None, append.append_time, append.log_start, pending.leader_epoch)
-            self._results.append(tuple.__new__(Result, position + details))
-            if may_flush and not self._unanswered:
-                self.flush()
-            elif len(self._results) == 1:
-                self.wake()
-        seconds = self._clock.monotonic() - pending.received_at
-        self._metrics.produce_seconds.observe(seconds)
-        if error is None and not append.is_duplicate:
-            self._metrics.acknowledged(pending.partition.name.topic, seconds)
-            offsets = (pending.partition.key, append.base_offset, append.base_offset + append.records)
-            times = (pending.received_ms, pending.appended_at - pending.received_at, seconds)
-            self._metrics.recent.add(tuple.__new__(WrittenBatch, offsets + times))
+        self._record_latencies(settled, now)
 
-    def _add_result(self, result: Result) -> None:
-        self._results.append(result)
-        self.wake()
+    def _record_latencies(self, results: Sequence[Result], now: float) -> None:
+        metrics = self._metrics
+        for result in results:
+            received_at, received_ms = result.arrival
+            seconds = now - received_at
+            metrics.produce_seconds.observe(seconds)
+            batch = result.appended
+            if result.error is None and batch is not None and not batch.is_duplicate:
+                metrics.acknowledged(batch.partition.name.topic, seconds)
+                append_seconds = result.appended_at - received_at
+                key = batch.partition.key
+                metrics.recent.add(
+                    (key, batch.base_offset, batch.next_offset, received_ms, append_seconds, seconds)
+                )
 
     def end_of_input(self) -> None:
         """The client sends no more batches: `take` returns None once all are answered."""
@@ -470,7 +435,7 @@ class ProduceSession:
         error of `fail` if there is one.
         """
         if not self._results:
-            if not self._unanswered:
+            if not self._unanswered_bytes:
                 if self._error is not None:
                     raise self._error
                 if self._input_ended:

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from millpond_broker.storage.files import File, Files, FileSystem
 
@@ -36,7 +37,8 @@ class NotJournaled(OSError):
     """The journal has not made the bytes durable. That says nothing about the log, which can sync itself."""
 
 
-class PendingSync(NamedTuple):
+@dataclass(slots=True)
+class PendingSync:
     """One log's part in a group commit, from `Log.begin_sync`. Its result must be passed back to the log
     exactly once.
     """
@@ -60,7 +62,8 @@ class PendingSync(NamedTuple):
         self.file.sync()
 
 
-class Synced(NamedTuple):
+@dataclass(slots=True)
+class Synced:
     """The result of a group commit for one log.
 
     `error` is None if the sync succeeded. `is_gone` means that the file was not at its path afterwards, and
@@ -174,7 +177,7 @@ def sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) -> 
             is_gone = not part.file.is_at(part.path)
         except OSError as failed:
             error = failed
-    return tuple.__new__(Synced, (part, error, is_gone, is_alone))
+    return Synced(part, error, is_gone, is_alone)
 
 
 def _sync_one(part: PendingSync) -> OSError | None:

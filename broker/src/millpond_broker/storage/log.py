@@ -34,12 +34,12 @@ from millpond.wire.errors import (
     StorageFull,
     UnsupportedFormat,
 )
-from millpond.wire.frame import FRAME_BYTES, pack_frame
-from millpond.wire.header import CRC_START, LAYOUT, BatchHeader
+from millpond.wire.frame import pack_frame
+from millpond.wire.header import CRC_START, FRONT_LAYOUT, BatchHeader, new_header
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.record import TopicPartition
 from millpond.wire.uptime import Uptime
-from millpond_broker.core.replication.messages import Position, new_position
+from millpond_broker.core.replication.messages import Position
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, is_far_ahead, nothing_needed
@@ -75,7 +75,7 @@ from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 __all__ = ["Appended", "Log", "LogOptions", "PendingSync"]
 
 LAST_APPEND_BYTES_MAX: Final = 16 << 10
-"""The largest batch that is kept as `Log.last_append`. To copy a larger one would cost more than to read it
+"""The largest write that is kept as `Log.last_append`. To copy a larger one would cost more than to read it
 again.
 """
 JOURNALED_BYTES_MAX: Final = 16 << 10
@@ -84,6 +84,9 @@ REPLAYED_BATCHES: Final = 50_000
 """After this many batches, `checkpoint` also takes a snapshot of the producer state. A start or a truncation
 reads all batches since the latest snapshot, and a segment can have ten times as many.
 """
+
+WrittenBytes = tuple[int, int, int, bytes]
+"""A batch's base offset, next offset, position in its segment, and bytes with their frame."""
 
 
 class Log:
@@ -164,8 +167,8 @@ class Log:
         """This write syncs the removal of a partial append. Until it is done, appends raise StorageFull."""
 
         # The latest appends.
-        self.last_append: StoredBatch | None = None
-        """What `append` wrote last, if that was a single batch of at most LAST_APPEND_BYTES_MAX."""
+        self.last_append: list[WrittenBytes] = []
+        """The batches of the last `append`, unless they had more than LAST_APPEND_BYTES_MAX."""
         self.copied_cleaned_to = 0
         """All batches that this replica has copied since the log was opened came from leaders that had
         compacted this far (rule 43). `replication.follower` maintains it.
@@ -221,7 +224,7 @@ class Log:
         start = self.log_start
         if self.durable_end < start:
             return Position(start, max(start, self.log_end), start, self.last_epoch)
-        return new_position((start, self.log_end, self.durable_end, self.last_epoch))
+        return Position(start, self.log_end, self.durable_end, self.last_epoch)
 
     @property
     def high_watermark(self) -> int:
@@ -535,30 +538,31 @@ class Log:
         added_bytes = 0
         for given, _ in batches:
             # The log sets the base offset and the leader epoch. The fields after them are the producer's.
-            headers.append(tuple.__new__(BatchHeader, (offset, given.batch_length, leader_epoch, *given[3:])))
+            headers.append(new_header((offset, given.batch_length, leader_epoch, *given[3:])))
             offset += given.last_offset_delta + 1
             added_bytes += UNCOUNTED_BYTES + given.batch_length
         self._before_append(headers, offset, added_bytes, has_gaps=base_offset > self.log_end)
         buffers: list[Buffer] = []
+        last_append: list[WrittenBytes] = []
+        position = self._segments.last.size_bytes
         for index, header in enumerate(headers):
-            # Only the front of the header has changed. The bytes that the checksum covers are not copied.
-            front = LAYOUT.pack(*header)[:CRC_START]
-            frame = pack_frame(front, self.durable_end, header.base_offset)
-            buffers += (frame + front, memoryview(batches[index].data)[CRC_START:])
-        last_append = None
-        is_single_batch = headers[0] is headers[-1]
-        if is_single_batch and added_bytes <= LAST_APPEND_BYTES_MAX:
-            framed = memoryview(b"".join(buffers))
-            batch = tuple.__new__(Batch, (headers[0], framed[FRAME_BYTES:]))
-            last_append = tuple.__new__(StoredBatch, (self._segments.last.size_bytes, batch, framed))
-            buffers = [framed]
+            # Only the front of the header has changed. The rest of a large batch is not copied.
+            front = FRONT_LAYOUT.pack(*header[:5])
+            front = pack_frame(front, self.durable_end, header.base_offset) + front
+            if added_bytes > LAST_APPEND_BYTES_MAX:
+                buffers += (front, memoryview(batches[index].data)[CRC_START:])
+            else:
+                framed = front + batches[index].data[CRC_START:]
+                buffers.append(framed)
+                last_append.append((header.base_offset, header.next_offset, position, framed))
+                position += len(framed)
         self._write_batches(headers, buffers, added_bytes)
         self.last_append = last_append
         if (self._checkpoint.current.compacted_to or 0) > base_offset:
             # This replica leads although it has not copied all that an earlier leader had compacted. Its own
             # records are not compacted.
             self._checkpoint.assume_compacted_to(base_offset)
-        return tuple.__new__(Appended, (base_offset, offset))
+        return Appended(base_offset, offset)
 
     def prepare_replica(self, pushed: PushedBatches) -> bool:
         """Begin the postponed writes that must be durable before these batches are. Return whether all such
@@ -592,7 +596,7 @@ class Log:
             self._append_after = self._copy_after
         self._before_append(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
         self._write_batches(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
-        return tuple.__new__(Appended, (base_offset, next_offset))
+        return Appended(base_offset, next_offset)
 
     def _before_append(
         self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, *, has_gaps: bool
@@ -796,9 +800,7 @@ class Log:
         self._unsynced_generation = self.generation
         self._unsynced_offset = self.log_end
         file = self._segments.check_out_last()
-        return tuple.__new__(
-            PendingSync, (self, file, last.path, self.generation, self.log_end, seal, unsynced)
-        )
+        return PendingSync(self, file, last.path, self.generation, self.log_end, seal, unsynced)
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
         """Advance the durable end after a successful sync, unless the log was truncated since the sync began.

@@ -5,7 +5,8 @@ sync of an overwrite does neither. Filler costs a write of its own, so only a lo
 with a sync each gets it.
 
 Only the last segment of a log has filler, and only while the log is open or after a crash. `log` decides when
-to prepare space, `segment` writes the filler, and `recovery` and `salvage` tell it from damage.
+to prepare space, `segment` writes the filler, and `recovery` and `salvage` tell it from damage. The last
+file of the `journal` is preallocated in the same way.
 """
 
 from __future__ import annotations

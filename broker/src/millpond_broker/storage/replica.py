@@ -8,7 +8,7 @@ are never copied.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from crc32c import crc32c
 
@@ -16,13 +16,14 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
 from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
-from millpond_broker.core.replication.messages import Batches, new_batches
+from millpond_broker.core.replication.messages import Batches
 from millpond_broker.core.storage.compaction import part_of
 from millpond_broker.storage.files import Buffer
 from millpond_broker.storage.scan import UNCOUNTED_BYTES
 
 
-class PushedBatches(NamedTuple):
+@dataclass(slots=True)
+class PushedBatches:
     """The batches of one push: at least one, all valid, with increasing offsets and epochs that do not
     decrease.
 
@@ -30,8 +31,8 @@ class PushedBatches(NamedTuple):
     """
 
     bounds: Batches
-    headers: tuple[BatchHeader, ...]
-    views: tuple[memoryview, ...]
+    headers: list[BatchHeader]
+    views: list[memoryview]
     size_bytes: int
     has_gaps: bool
     """Whether offsets are missing between the batches because compaction removed them."""
@@ -63,7 +64,7 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
     while at < len(data):
         # The frame protects the first bytes of the header, including the length; the checksum of the batch
         # protects the others.
-        _, behind = check_frame(data, at)
+        behind = check_frame(data, at).behind
         header = parse_header(data, at + FRAME_BYTES)
         base_offset = header.base_offset
         end = at + UNCOUNTED_BYTES + header.batch_length
@@ -82,9 +83,9 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
         at = end
     if not headers:
         raise CorruptBatch(reason="a push without a batch")
-    bounds = new_batches((headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch))
+    bounds = Batches(headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch)
     as_pushed = (durable_ends.pop(), data) if len(durable_ends) == 1 else None
-    return tuple.__new__(PushedBatches, (bounds, tuple(headers), tuple(views), at, has_gaps, as_pushed))
+    return PushedBatches(bounds, headers, views, at, has_gaps, as_pushed)
 
 
 def beginning_at(framed: bytes, offset: int) -> bytes:
@@ -128,7 +129,7 @@ def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:
         raise CorruptBatch(reason="no batch")
     bounds = Batches(headers[0].base_offset, next_offset, leader_epoch, leader_epoch)
     size_bytes = len(whole) + FRAME_BYTES * len(headers)
-    return PushedBatches(bounds, tuple(headers), tuple(views), size_bytes, has_gaps)
+    return PushedBatches(bounds, headers, views, size_bytes, has_gaps)
 
 
 def _check_batch(header: BatchHeader, view: memoryview) -> None:

@@ -68,7 +68,11 @@ class MessageWriter:
             self._changed.set()
         elif not self._is_flush_due:
             self._is_flush_due = True
-            self._loop.call_soon(self.flush, context=self._context)
+            self._loop.call_soon(self._on_woken, context=self._context)
+
+    def _on_woken(self) -> None:
+        self._is_flush_due = False
+        self.flush()
 
     def flush(self) -> None:
         """Write within this call if the stream has moved; otherwise as `wake`.
@@ -77,7 +81,6 @@ class MessageWriter:
         """
         socket = self._socket
         messages = self._messages
-        self._is_flush_due = False
         # A generator cannot be entered twice, so a call from within it has to write later.
         if socket is None or messages.gi_running:  # type: ignore[attr-defined]  # every generator has it
             self.wake()

@@ -13,7 +13,8 @@ The broker's `storage` and the embedded queue's spool use frames. `frame_buffer`
 from __future__ import annotations
 
 import struct
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from crc32c import crc32c
 
@@ -29,7 +30,8 @@ SATURATED: Final = 0xFFFF_FFFF
 """Stored for a distance that does not fit in the field. It gives no information."""
 
 
-class Frame(NamedTuple):
+@dataclass(slots=True)
+class Frame:
     """The fields of a frame. `behind` is base_offset - durable_end at the time of the write, or SATURATED."""
 
     crc: int
@@ -52,7 +54,7 @@ def check_frame(data: bytes | memoryview, at: int) -> Frame:
     """Parse the frame at `at`. Raises CorruptBatch if its checksum does not match the 25 bytes after it."""
     if len(data) - at < PREFIX_BYTES:
         raise CorruptBatch(reason=f"{len(data) - at} bytes are too few for a frame and its header")
-    frame = tuple.__new__(Frame, _LAYOUT.unpack_from(data, at))
+    frame = Frame(*_LAYOUT.unpack_from(data, at))
     if crc32c(data[at + 4 : at + PREFIX_BYTES]) != frame.crc:
         raise CorruptBatch(reason="frame checksum")
     return frame

@@ -7,12 +7,15 @@ can set them without reading the batch again.
 from __future__ import annotations
 
 import struct
+from functools import partial
 from typing import Final, NamedTuple
 
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 
 LAYOUT: Final = struct.Struct(">qiibIHiqqqhii")
+FRONT_LAYOUT: Final = struct.Struct(">qiibI")
+"""The fields that the checksum does not cover."""
 CHECKED_LAYOUT: Final = struct.Struct(">Hiqqqhii")
 """The fields that the checksum covers."""
 
@@ -98,10 +101,14 @@ class BatchHeader(NamedTuple):
         return LAYOUT.pack(*self)
 
 
+new_header: Final[partial[BatchHeader]] = partial(tuple.__new__, BatchHeader)
+"""Makes a header from a tuple of its fields, in half the time of calling the class."""
+
+
 def parse_header(data: bytes | memoryview, at: int = 0) -> BatchHeader:
     """Unpack the header at `at` without checking it. Raises CorruptBatch if there are fewer than 61 bytes."""
     try:
-        return tuple.__new__(BatchHeader, LAYOUT.unpack_from(data, at))
+        return new_header(LAYOUT.unpack_from(data, at))
     except struct.error:
         reason = f"{len(data) - at} bytes are too few for a batch header of {HEADER_BYTES}"
         raise CorruptBatch(reason=reason) from None

@@ -9,14 +9,14 @@ import pytest
 
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, CreateTopic
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.replication.group_sync import OWN_ROUNDS_MAX
+from millpond_broker.replication.group_sync import OWN_SYNCS_MAX
 from tests.support.fakes.brokers import TOPIC, batch, brokers
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
 SYNC_SECONDS = 0.04
-PARTITIONS = 3 * OWN_ROUNDS_MAX
+PARTITIONS = 3 * OWN_SYNCS_MAX
 
 
 class Disk:
@@ -83,9 +83,9 @@ async def test_more_logs_than_threads_share_one_round_and_hold_up_no_other():
 async def test_logs_beyond_all_threads_wait_for_one_round_and_none_is_forgotten():
     async with slow_disk() as disk:
         took = await asyncio.gather(*(disk.send(at, after=at / 100) for at in range(PARTITIONS)))
-        assert took[: OWN_ROUNDS_MAX + 1] == [1] * (OWN_ROUNDS_MAX + 1)
+        assert took[: OWN_SYNCS_MAX + 1] == [1] * (OWN_SYNCS_MAX + 1)
         assert max(took) <= 2
-        assert disk.running_max == OWN_ROUNDS_MAX + 1
+        assert disk.running_max == OWN_SYNCS_MAX + 1
 
 
 async def test_a_sync_that_hangs_is_seen_although_others_end():

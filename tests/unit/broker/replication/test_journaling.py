@@ -19,7 +19,7 @@ pytestmark = pytest.mark.virtual_time
 
 @pytest.fixture(autouse=True)
 def every_write_goes_to_the_journal(monkeypatch):
-    monkeypatch.setattr(group_sync, "OWN_ROUNDS_MAX", 0)
+    monkeypatch.setattr(group_sync, "OWN_SYNCS_MAX", 0)
     monkeypatch.setattr(group_sync, "JOURNAL_LOGS_MIN", 1)
 
 

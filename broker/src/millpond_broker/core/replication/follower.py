@@ -34,7 +34,6 @@ from millpond_broker.core.replication.messages import (
     Push,
     Serving,
     UnknownLeaderEpoch,
-    new_acknowledgement,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -350,6 +349,9 @@ class Follower:
         """Note that the batches of an `append` effect are in the log."""
         assert self.state is FollowerState.FOLLOWING, "only a session's batches are appended"
         assert position.log_end > self.position.log_end, "it grew"
+        if self._waits_for_sync and not self._roll_call and position.log_start >= self._leaders_log_start:
+            self.position = position  # the round's sync follows, and reports the progress
+            return NO_EFFECTS
         return self._report_progress(position)
 
     def synced(self, position: Position) -> FollowerEffects:
@@ -438,8 +440,8 @@ class Follower:
             return None
         self._acknowledged = self._counted_end
         self._acknowledged_start = log_start
-        return new_acknowledgement(
-            (self.leader_epoch, self.session, log_end, durable_end, log_start, False, roll_call)
+        return Acknowledgement(
+            self.leader_epoch, self.session, log_end, durable_end, log_start, False, roll_call
         )
 
     def _truncate_to(self, offset: int) -> FollowerEffects:

@@ -25,7 +25,6 @@ from millpond_broker.core.replication.messages import (
     Push,
     Serving,
     UnknownLeaderEpoch,
-    new_push,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -365,9 +364,15 @@ class Followers:
             follower.close()
             return self._out_of_range(self._leader_epoch, follower.session)
         new_roll_call = self.roll_call if follower.told_roll_call < self.roll_call else 0
-        position = (self._leader_epoch, follower.session, follower.next_offset)
-        offsets = (ends.high_watermark, ends.log_start, ends.settled_below)
-        return new_push(position + offsets + (new_roll_call, 0, 0))
+        return Push(
+            self._leader_epoch,
+            follower.session,
+            follower.next_offset,
+            ends.high_watermark,
+            ends.log_start,
+            ends.settled_below,
+            new_roll_call,
+        )
 
     def pushed(self, broker_id: int, push: Push, next_offset: int) -> bool:
         """Note that the result of `due` was just sent, with batches up to `next_offset`. Return whether

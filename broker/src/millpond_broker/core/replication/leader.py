@@ -133,12 +133,15 @@ class Leader(Generic[W]):
         self._for_roll_call: Waiters[W] = Waiters()
         # The log start that all in-sync replicas must reach, for each caller that waits for its trim.
         self._for_log_start: dict[W, int] = {}
+        # Whether the progress of a replica can do more than move the high watermark: change the ISR, or end
+        # another kind of wait. Each `_step` determines it again.
+        self._has_open_decisions = True
         self._set_replicas()
         self._step(now_ms)
 
     @property
     def high_watermark(self) -> int:
-        """Consumers can read below this offset. Only `_step` changes it, and it never decreases within the
+        """Consumers can read below this offset. Only `_commit` changes it, and it never decreases within the
         epoch.
         """
         return self._ends.high_watermark
@@ -226,6 +229,7 @@ class Leader(Generic[W]):
         else:
             reached = self._ends.own_end
             waiters = self._for_own_end
+            self._has_open_decisions = True
         if next_offset <= reached:
             return True
         waiters.add(next_offset, token)
@@ -255,6 +259,7 @@ class Leader(Generic[W]):
         if self._least_log_start() >= log_start:
             return True
         self._for_log_start[token] = log_start
+        self._has_open_decisions = True
         return False
 
     def forget(self, token: W) -> None:
@@ -300,6 +305,14 @@ class Leader(Generic[W]):
 
     # --- log, metadata and time -----------------------------------------------------------------------
 
+    def appended(self, log_end: int, now_ms: int) -> list[int]:
+        """Note an append, and return the followers that now need a push. This commits nothing: the records
+        count from the next `advance` on.
+        """
+        self._append_times.appended(self._ends.log_end, now_ms)
+        self._ends.log_end = log_end
+        return self.followers.newly_due()
+
     def advance(
         self,
         log_start: int,
@@ -316,12 +329,14 @@ class Leader(Generic[W]):
         assert log_end >= ends.log_end, "a leader loses no bytes within its epoch (rule 12)"
         assert own_end >= ends.own_end, "nor what it counted"
         has_news = log_end > ends.log_end or log_start > ends.log_start
+        ends.first_offset = log_start if first_offset is None else first_offset
+        ends.own_end = own_end
+        if not has_news and not self._has_open_decisions:
+            return self._commit()
         if log_end > ends.log_end:
             self._append_times.appended(ends.log_end, now_ms)
-        ends.first_offset = log_start if first_offset is None else first_offset
         ends.log_start = log_start
         ends.log_end = log_end
-        ends.own_end = own_end
         return self._step(now_ms, may_push=has_news)
 
     def begin_at(self, offset: int) -> None:
@@ -378,7 +393,9 @@ class Leader(Generic[W]):
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> LeaderEffects[W]:
         """Handle the acknowledgement of a follower. Those of other sessions are ignored (rule 37)."""
         self.followers.acknowledged(sender, acknowledgement, now_ms)
-        return self._step(now_ms)
+        if self._has_open_decisions or acknowledgement.leaves:
+            return self._step(now_ms)
+        return self._commit()
 
     def lost(self, sender: Member, session: int, now_ms: int) -> LeaderEffects[W]:
         """Note that the stream of a session was closed."""
@@ -392,15 +409,13 @@ class Leader(Generic[W]):
     ) -> LeaderEffects[W]:
         """Determine the effects of an event. `asked` is a request to the controller that is sent in any
         case. `may_push` is for the events that can give a follower something new to receive.
-
-        This runs several times for each batch, so it is one function that skips all that is rare.
         """
         ends = self._ends
         before = ends.high_watermark
         isr = self.in_sync.committed.isr
 
         # First the ISR, since a joining replica counts for the high watermark at once (rule 10).
-        may_change_isr = is_tick  # lagging members are only looked for in a tick
+        may_change_isr = False
         for follower in self.followers.all:
             is_coming = follower.is_joining or follower.is_awaited
             is_going = follower.went_back or follower.is_leaving
@@ -409,7 +424,7 @@ class Leader(Generic[W]):
                 self._review_isr_candidate(follower, now_ms)
                 may_change_isr = True
         wanted = asked
-        if wanted is None and may_change_isr:
+        if wanted is None and (may_change_isr or is_tick):  # only a tick looks for lagging members
             wanted = self._wanted_isr(now_ms, is_tick=is_tick)
 
         # Then the high watermark.
@@ -422,17 +437,12 @@ class Leader(Generic[W]):
             has_something_to_commit = before < ends.log_end or bool(self._for_roll_call.heap)
             if wanted is None and has_something_to_commit:
                 wanted = self.in_sync.want((), {}, (), now_ms, clears_elr=True)
-        has_moved = False
-        if may_commit and before < ends.own_end:
-            committed_end = self._committed_end()
-            if committed_end > before:
-                ends.high_watermark = committed_end
-                has_moved = True
+        committed = [*self._commit().committed] if may_commit else []
+        has_moved = ends.high_watermark > before
         assert ends.first_offset <= ends.log_start <= ends.high_watermark, "what is trimmed was committed"
         assert ends.high_watermark <= ends.own_end <= ends.log_end, "what is committed is here"
 
-        # Then the callers whose waits have ended.
-        committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
+        # Then the other callers whose waits have ended.
         if self._for_log_start:
             committed += self._pop_log_start_waiters()
         if self._for_roll_call.heap and may_commit:
@@ -440,9 +450,19 @@ class Leader(Generic[W]):
         written = self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else []
         too_few = [] if has_enough else self._pop_waiters_if_isr_too_small()
         push_to = self.followers.newly_due() if may_push else []
+        has_other_waiters = bool(self._for_log_start or self._for_roll_call.heap or self._for_own_end.heap)
+        self._has_open_decisions = may_change_isr or not may_commit or has_other_waiters
         if has_moved or push_to or written or committed or too_few or wanted:
             return LeaderEffects(has_moved, written, committed, too_few, wanted, push_to)
         return NO_EFFECTS
+
+    def _commit(self) -> LeaderEffects[W]:
+        """Move the high watermark as far as the replicas have come (rule 6). The ISR must be large enough."""
+        end = self._committed_end()
+        if end <= self._ends.high_watermark:
+            return NO_EFFECTS
+        self._ends.high_watermark = end
+        return LeaderEffects(True, [], self._for_high_watermark.reached(end), [], None, [])
 
     def _review_isr_candidate(self, follower: FollowerProgress, now_ms: int) -> None:
         """Determine whether a replica is joining the ISR (rule 10), or is awaited (rule 54).

@@ -12,8 +12,7 @@ each, and `rpc/peers/replication_codec.py` encodes them.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 
 class Position(NamedTuple):
@@ -180,10 +179,3 @@ class Acknowledgement(NamedTuple):
     """The disk of the follower hangs: it asks to leave the ISR, and the session ends (rule 40)."""
     roll_call: int = 0
     """The roll call that this answers, or 0 (rule 49)."""
-
-
-# These take a tuple of all fields, and are twice as fast as calling the class.
-new_position: Final[partial[Position]] = partial(tuple.__new__, Position)
-new_push: Final[partial[Push]] = partial(tuple.__new__, Push)
-new_batches: Final[partial[Batches]] = partial(tuple.__new__, Batches)
-new_acknowledgement: Final[partial[Acknowledgement]] = partial(tuple.__new__, Acknowledgement)

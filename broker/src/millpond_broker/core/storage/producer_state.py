@@ -282,7 +282,7 @@ class Producers:
             at_ms = self.keys.time_for(self._latest)
             self.keys.add(producer_id, KeyedBatch(epoch, first, last, base_offset, at_ms))
             return
-        seen = tuple.__new__(SeenBatch, (first, last, base_offset, self._latest))
+        seen = SeenBatch(first, last, base_offset, self._latest)
         before = self._states.pop(producer_id, None)
         if before is None or before.epoch != epoch:
             state = ProducerState(epoch, (seen,))

@@ -12,7 +12,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from millpond_broker.core.replication.messages import new_acknowledgement, new_push
+from millpond_broker.core.replication.messages import Acknowledgement, Push
 from millpond_broker.peers.replication_messages import Acknowledgements, Credits, Pushes, Rows
 from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
@@ -59,10 +59,10 @@ def unpack_rows(head: bytes, body: bytes) -> Rows:
         for row in rows:
             start = end
             end += row[-1]
-            pushes.append((row[0], row[1], new_push(row[2:-1]), body[start:end]))
+            pushes.append((row[0], row[1], Push._make(row[2:-1]), body[start:end]))
         message = Pushes(pushes)
     elif kind == _ACKNOWLEDGEMENTS:
-        message = Acknowledgements([(row[0], row[1], new_acknowledgement(row[2:])) for row in rows])
+        message = Acknowledgements([(row[0], row[1], Acknowledgement._make(row[2:])) for row in rows])
     else:
         message = Credits(list(rows))
     if end != len(body):

@@ -6,7 +6,7 @@ import pytest
 
 from millpond.wire.batch import Producer
 from millpond_broker.core.metadata.commands import CreateTopic
-from millpond_broker.serving.append_coalescer import AppendCoalescer
+from millpond_broker.replication.append_coalescer import AppendCoalescer
 from tests.support.builders.storage import batch
 from tests.support.fakes.brokers import TOPIC, brokers
 
@@ -26,14 +26,14 @@ async def test_a_coalesced_retry_is_not_appended_again(writes):
         cluster.propose(CreateTopic(TOPIC, "t", 1, 1, (), ((1,),)))
         await cluster.led()
         partition = cluster.nodes[1].partition()
-        coalescer, sender = AppendCoalescer(), Mock()
+        coalescer, sender = AppendCoalescer(cluster.nodes[1].partitions.rounds), Mock()
         coalescer.has_begun(partition)
         for batches in writes:
             for data in batches:
                 coalescer.add(partition, data, sender)
             coalescer.append_now(partition)
 
-        outcomes = [call.args[1] for call in sender.appended.call_args_list]
+        outcomes = [call.args[1] for call in sender.note_append.call_args_list]
         assert [each.base_offset for each in outcomes] == [0, 1, 0]
         assert [each.is_duplicate for each in outcomes] == [False, False, True]
         assert partition.log.log_end == 2
