@@ -13,7 +13,7 @@ from millpond_broker.observe import recent_batches
 from millpond_broker.replication import latest_batches
 from millpond_gateway.mqtt.routing import log as mqtt_log
 
-STORED_BATCH_BYTES: Final = 850
+STORED_BATCH_BYTES: Final = 130
 """The objects of one entry in `LatestBatches`, without its data."""
 WRITTEN_BATCH_BYTES: Final = 200
 """One entry in `RecentBatches`."""
@@ -33,9 +33,9 @@ class Fill(NamedTuple):
 
 def latest_batches_fill(caches: Sequence[latest_batches.LatestBatches]) -> Fill:
     """Each partition has its own bound. It may be exceeded by the newest batch, which is added first."""
-    sizes = [[len(stored.framed) for stored in cache._batches.copy()] for cache in caches]
+    sizes = [[len(framed) for *_, framed in cache._batches.copy()] for cache in caches]
     memory_bytes = sum(sum(each) + STORED_BATCH_BYTES * len(each) for each in sizes)
-    fullest_bytes = max((sum(each[:-1]) for each in sizes), default=0)
+    fullest_bytes = max((sum(each[1:]) for each in sizes), default=0)
     in_use = sum(map(bool, sizes))
     return Fill(memory_bytes, max(fullest_bytes / latest_batches.BYTES_MAX, in_use / PARTITIONS_MAX))
 

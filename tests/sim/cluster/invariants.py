@@ -17,6 +17,7 @@ high watermark are compared once on each replica, and again, all of them, on eac
     log-start               a log begins where somebody had it trimmed, and not further on; brokers trim
                             those of their coordinators by themselves
     stale-leader            one that was paused, and fenced for it, acknowledges nothing (rule 39)
+    round-ends              a step is due only in a round whose end is scheduled (rule 75)
 
 In a run that may lose records, a new leader of a user's topic decides anew what is committed.
 """
@@ -144,6 +145,9 @@ class Invariants:
         for host, seen in self._machines:
             if host.owner not in ran or host.broker is None or host.broker._partitions is None:
                 continue
+            rounds = host.broker._partitions.rounds
+            if not rounds.is_open and any(stage.due for stage in rounds._stages):
+                raise Anomaly("round-ends", f"broker {host.broker_id} has a step that no round will run")
             held = [*host.broker._partitions._held.values()]
             if held != [*seen]:
                 current = {each: seen.get(each) or _Seen(each, knows=each) for each in held}

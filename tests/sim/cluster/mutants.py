@@ -21,12 +21,19 @@ from millpond._core.producer import partition_queue
 from millpond_broker.cluster import heartbeats
 from millpond_broker.core.cluster import clocks, planner
 from millpond_broker.core.metadata import partition_transitions
-from millpond_broker.core.replication import follower, follower_progress, leader
+from millpond_broker.core.replication import follower, follower_progress, leader, rounds
 from millpond_broker.core.replication import isr as in_sync
 from millpond_broker.core.replication.messages import Acknowledgement, Serving
 from millpond_broker.core.storage import producer_state
-from millpond_broker.replication import full_disk, partition, replica_manager, scrubber, segment_repairer
-from millpond_broker.storage import group_commit, journal, missing
+from millpond_broker.replication import (
+    full_disk,
+    latest_batches,
+    partition,
+    replica_manager,
+    scrubber,
+    segment_repairer,
+)
+from millpond_broker.storage import group_commit, journal, journal_file, missing
 from tests.sim.cluster.disks import ROT, STAYS_FULL
 from tests.sim.cluster.firewall import BLOCKED
 from tests.sim.cluster.nemesis import Mix
@@ -151,7 +158,14 @@ def _steps_down_with_thanks(self: Any, error: Any) -> None:
 _step_down: Final[Callable[..., None]] = partition.Partition._step_down
 
 
-def _reads_everything(self: Any, offset: int, bytes_max: int, _below: int | None = None) -> Any:
+def _reads_everything(self: Any, log: Any, offset: int, bytes_max: int, _below: int) -> Any:
+    return _find_latest(self, log, offset, bytes_max, log.log_end)
+
+
+_find_latest: Final[Callable[..., Any]] = latest_batches.LatestBatches._find
+
+
+def _reads_the_whole_log(self: Any, offset: int, bytes_max: int, _below: int | None = None) -> Any:
     log, _ = self.leading()
     return log.read(offset, bytes_max, log.log_end)
 
@@ -313,7 +327,7 @@ MUTANTS: Final = (
         "readers see beyond the high watermark",
         partition.Partition,
         "read",
-        _reads_everything,
+        _reads_the_whole_log,
         ("nonmonotonic-hw",),
         found_by=0,
     ),
@@ -481,6 +495,40 @@ MUTANTS: Final = (
         "_rewrite",
         lambda _file, _copies: None,
         ("isr-reaches-hw",),
+        found_by=1004,
+        kinds=("power all",),
+        seconds=6.0,
+    ),
+    Mutant(
+        "a round delivers batches that are not committed (rule 75)",
+        latest_batches.LatestBatches,
+        "_find",
+        _reads_everything,
+        ("nonmonotonic-hw", "uncommitted-read"),
+        found_by=0,
+    ),
+    Mutant(
+        "steps that come too late for a round get no other (rule 75)",
+        rounds.Rounds,
+        "_close",
+        lambda self: setattr(self, "is_open", False),
+        ("round-ends",),
+        found_by=0,
+    ),
+    Mutant(
+        "a round commits a partition whatever becomes of its ISR (rule 75)",
+        leader.Leader,
+        "_has_open_decisions",
+        property(lambda _self: False, lambda *_: None),
+        ("isr-reaches-hw", "leader-completeness", "maximal-isr"),
+        found_by=0,
+    ),
+    Mutant(
+        "a round's sync counts for a log that is not in its journal record (rule 75)",
+        journal,
+        "pack",
+        lambda pieces, directory_id: journal_file.pack([*pieces][:1], directory_id),
+        ("isr-reaches-hw", "leader-completeness"),
         found_by=1004,
         kinds=("power all",),
         seconds=6.0,

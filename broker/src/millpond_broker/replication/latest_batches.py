@@ -19,7 +19,7 @@ from millpond_broker.storage.scan import StoredBatch
 
 BYTES_MAX: Final = 16 << 10
 """The size of the cache of each partition that this broker leads, in bytes of the log. Each batch takes about
-250 bytes more in memory, so a cache of the smallest batches takes four times this size.
+200 bytes more in memory, so a cache of the smallest batches takes four times this size.
 """
 
 
@@ -40,9 +40,9 @@ class LatestBatches:
         for batch in written:
             self._batches.appendleft(batch)
             self._size_bytes += len(batch[-1])
-        while self._size_bytes > BYTES_MAX:
-            _, self._start, _, framed = self._batches.pop()
-            self._size_bytes -= len(framed)
+            while self._size_bytes > BYTES_MAX:
+                _, self._start, _, framed = self._batches.pop()
+                self._size_bytes -= len(framed)
 
     def reaches(self, offset: int) -> bool:
         """Whether the cache goes back to this offset."""

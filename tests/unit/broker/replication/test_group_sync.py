@@ -105,7 +105,7 @@ async def test_small_writes_to_many_logs_take_one_sync_of_one_file_and_a_large_o
         await until(lambda: not any(each.log.postponed.is_due for each in disk.node.partitions))
         await until(lambda: not disk.node.partitions.syncer.journal.has_unlisted_file)
         disk.node.files.on_sync = (synced := []).append
-        disk.hanging[disk.rounds] = goes_on = asyncio.Event()
+        disk.hanging[disk.rounds + 1] = goes_on = asyncio.Event()  # the journal's sync begins first
         disk.node.partitions.find(TOPIC, 0).produce(batch([bytes(100_000)]), Acks.NONE, None)
         first, late = (
             disk.send(*range(1, PARTITIONS - 10)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 from millpond.wire.batch import encode_batch
 from millpond_broker.replication.latest_batches import BYTES_MAX, LatestBatches
@@ -21,7 +22,7 @@ def test_memory_and_disk_agree() -> None:
             latest.clear()
         sizes = chance.choices([10, 300, 5000, 20_000], weights=[6, 3, 1, 1], k=chance.randint(1, 2))
         values = [chance.randbytes(size) for size in sizes]
-        appended = log.append([batch(*values)], EPOCH)
+        appended = log.append(chance.choice(([batch(*values)], [*map(batch, values)])), EPOCH)
         if chance.random() > 0.02:  # otherwise something else has written to the log
             latest.add(*appended, log.last_append)
         offset = max(0, log.log_end - chance.randint(0, 5))
@@ -30,6 +31,10 @@ def test_memory_and_disk_agree() -> None:
         if got := latest.read(log, offset, bytes_max, below):
             found += 1
             assert got == log.read(offset, bytes_max, below)
+            end = got[-1].batch.header.next_offset
+            read_bytes = partial(latest.read_bytes, log, offset, bytes_max, below)
+            assert read_bytes(with_frames=True) == ([each.framed for each in got], end)
+            assert read_bytes(with_frames=False) == ([each.batch.data for each in got], end)
         assert latest._size_bytes <= BYTES_MAX
     assert found > 200
     log.abandon()

@@ -4,6 +4,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -16,6 +17,7 @@ from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.journal import Journal, journal_files
 from millpond_broker.storage.journal_file import pack
 from millpond_broker.storage.log import JOURNALED_BYTES_MAX, Log
+from millpond_broker.storage.prepared import FILLER
 from millpond_broker.storage.set_aside import copies_in
 from tests.sim.disk import SimulatedCrash
 from tests.support.builders.storage import batch, begun, contents, disk, expected, fill, per_segment, tiny
@@ -78,10 +80,12 @@ def test_a_round_takes_one_sync_and_its_records_survive_a_power_loss():
 
 
 @pytest.mark.parametrize("dies_first", [False, True])
+@pytest.mark.parametrize("prepared_bytes", [600, 1 << 20], ids=["preallocated", "growing"])
 @pytest.mark.simulated
-def test_nothing_durable_is_lost_wherever_the_power_fails(monkeypatch, dies_first):
+def test_nothing_durable_is_lost_wherever_the_power_fails(monkeypatch, dies_first, prepared_bytes):
     """Also between segments and files of the journal, and in the start after the process has died."""
     monkeypatch.setattr(journal_module, "FILE_BYTES", 1000)
+    monkeypatch.setattr(journal_module, "PREPARED_BYTES", prepared_bytes)
     for operations in range(1000):
         broker = Broker(disk(operations), per_segment(7, 8)).open()
         broker.files.crash_after(operations)
@@ -99,6 +103,43 @@ def test_nothing_durable_is_lost_wherever_the_power_fails(monkeypatch, dies_firs
                 Broker(broker.files, broker.options).open()
         broker.check_after_a_power_loss()
     assert 50 < operations < 999
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_no_file_follows_one_that_may_end_in_filler(monkeypatch, fails):
+    monkeypatch.setattr(journal_module, "PREPARED_BYTES", 100)
+    monkeypatch.setattr(journal_module, "FILE_BYTES", 1)
+    broker = Broker(files := disk()).open()
+    broker.write()
+    assert files.open(DATA / "appends-1").read_at(0, 1 << 20).endswith(FILLER * 100)
+    if fails:
+        files.fail_next_sync(DATA / "appends-1")
+    broker.write()
+    assert files.exists(DATA / "appends-2") is not fails
+    assert [log.durable_end for log in broker.logs] == [2 if fails else 4] * 3
+    broker.check_after_a_power_loss()
+
+
+def test_a_routine_write_back_restores_the_segments_without_reading_the_journal():
+    broker = Broker(files := disk()).open()
+    for number in (1, 2):
+        size_bytes = broker.logs[0].size_bytes
+        broker.write()
+        files.cut(broker.paths[0] / FIRST, size_bytes)
+        files.fail_reads(DATA / f"appends-{number}")
+        broker.journal.write_back()
+    broker.check_after_a_power_loss()
+
+
+def test_after_an_interrupted_write_back_the_copies_come_from_the_files():
+    broker = Broker(files := disk()).open()
+    broker.write()
+    with patch.object(files, "list", side_effect=PermissionError), pytest.raises(PermissionError):
+        broker.journal.write_back()
+    broker.write()
+    files.cut(broker.paths[0] / FIRST, 0)
+    broker.journal.write_back()
+    broker.check_after_a_power_loss()
 
 
 def test_a_failed_journal_confirms_nothing_and_fails_no_log():

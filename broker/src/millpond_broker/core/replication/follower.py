@@ -349,9 +349,6 @@ class Follower:
         """Note that the batches of an `append` effect are in the log."""
         assert self.state is FollowerState.FOLLOWING, "only a session's batches are appended"
         assert position.log_end > self.position.log_end, "it grew"
-        if self._waits_for_sync and not self._roll_call and position.log_start >= self._leaders_log_start:
-            self.position = position  # the round's sync follows, and reports the progress
-            return NO_EFFECTS
         return self._report_progress(position)
 
     def synced(self, position: Position) -> FollowerEffects:

@@ -1,5 +1,5 @@
 """Batches of many streams that reach a broker in one turn of its loop share a write. Those of many partitions
-share their replication messages and their sync.
+share their replication messages and their sync (rule 75).
 """
 
 import asyncio
@@ -135,3 +135,39 @@ def test_the_partitions_of_a_request_share_their_replication_messages(monkeypatc
         assert sent == expected
 
     play(story, brokers=3, voters=3)
+
+
+@pytest.mark.parametrize("fault", [None, "failed", "stalled"])
+def test_a_round_has_one_sync_one_response_and_one_fetch_message_and_waits_for_no_partition(fault):
+    async def serve(host, topic_id):
+        broker, responses, messages = host.broker, [], []
+        async with broker.produce_stream() as producer, broker.fetch_stream() as reader:
+            producer.flush = lambda: responses.append([each.id for each in producer.take() if not each.error])
+            reader.flush = lambda: messages.append(
+                [each.handle - 1 for each in reader.take().fetched if each.batches]
+            )
+            reader.grant(1 << 20)
+            for number in range(6):
+                reader.start(number + 1, topic_id, number, 0)
+            await asyncio.sleep(1)
+            first = broker._partitions.find(topic_id, 0)
+            if fault == "failed":
+                host.disk.fail_writes(first.log.directory / f"{0:020d}.log")
+            elif fault == "stalled":
+                first.leader._committed_end = lambda: 0  # as if a follower did not acknowledge
+            syncs = broker.metrics.syncs
+            producer.offer([Batch(number, topic_id, number, batch(1)) for number in range(6)], Acks.ALL)
+            await asyncio.sleep(0.2)
+            healthy = list(range(bool(fault), 6))
+            assert responses == [each for each in messages if each] == [healthy]
+            assert broker.metrics.syncs == syncs + 1
+            host.disk.heal()
+            reader.close()
+
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=6, config={"retention_ms": -1})
+        await within(10, world.is_whole)
+        host = world.hosts[1]
+        await asyncio.create_task(serve(host, world.image.topic_ids["t"]), context=host.owner.context)
+
+    play(story, brokers=1, voters=1)
