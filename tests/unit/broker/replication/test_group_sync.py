@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, CreateTopic
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.replication.group_sync import OWN_SYNCS_MAX
+from millpond_broker.replication.group_sync import JOURNAL_BLOCK_SECONDS_MAX, OWN_SYNCS_MAX, SLOW_SECONDS
 from tests.support.fakes.brokers import TOPIC, batch, brokers
 from tests.support.waiting import until
 
@@ -114,3 +115,13 @@ async def test_small_writes_to_many_logs_take_one_sync_of_one_file_and_a_large_o
         assert await asyncio.gather(first, late) == [1, 1.5]
         assert [path.name for path in synced] == ["appends-1"] * 2
         goes_on.set()
+
+
+async def test_the_event_loop_waits_for_syncs_only_while_the_disk_is_fast(monkeypatch):
+    async with slow_disk(FEATURE_LEVEL) as disk:
+        calls = disk.node.partitions.syncer._calls
+        calls.start = start = Mock(wraps=calls.start)
+        for seconds in (0.0005, *[0.6 * SLOW_SECONDS] * 3):
+            monkeypatch.setitem(globals(), "SYNC_SECONDS", seconds)
+            await disk.send(0, 1)
+        assert [call.args[-1] for call in start.call_args_list] == [0, *[JOURNAL_BLOCK_SECONDS_MAX] * 2, 0]

@@ -7,8 +7,8 @@ current turn of the event loop, and runs its stages in this order:
     append       one write for the batches that many producers have sent to one partition
     push         one message for each follower, which then syncs while this broker does
     acknowledge  one message for each leader
-    deliver      one fetch message for each reader
     respond      one response for each producer
+    deliver      one fetch message for each reader; there may be hundreds, so producers go first
     sync         one sync for all logs; it is last, because the event loop may wait for it
 
 A round has no outcome of its own, and never waits for a partition. A step sends what its partitions have
@@ -48,10 +48,10 @@ class Rounds:
         self.append: Final = Stage(self)
         self.push: Final = Stage(self)
         self.acknowledge: Final = Stage(self)
-        self.deliver: Final = Stage(self)
         self.respond: Final = Stage(self)
+        self.deliver: Final = Stage(self)
         self.sync: Final = Stage(self)
-        self._replies = (self.acknowledge, self.deliver, self.respond)
+        self._replies = (self.acknowledge, self.respond, self.deliver)
         self._stages = (self.append, self.push, *self._replies, self.sync)
         self.is_open = False
         """Whether the end of the round is scheduled or running. No step is due otherwise."""

@@ -6,7 +6,7 @@ import pytest
 
 from millpond_broker.core.replication.rounds import Rounds
 
-STAGES = ["append", "push", "acknowledge", "deliver", "respond", "sync"]
+STAGES = ["append", "push", "acknowledge", "respond", "deliver", "sync"]
 
 
 class Broker:
@@ -47,7 +47,7 @@ def test_replies_to_a_sync_do_not_wait_for_the_end_of_the_turn(is_open):
     if is_open:
         broker.add("sync")
     broker.rounds.complete(broker.add, *STAGES)
-    assert broker.ran == ["acknowledge", "deliver", "respond"]
+    assert broker.ran == ["acknowledge", "respond", "deliver"]
     assert broker.end_turn() == ["append", "push", "sync"]
 
 
