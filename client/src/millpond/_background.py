@@ -75,6 +75,11 @@ class Tasks:
 
         self.start(work(), name).add_done_callback(restart_if_interrupted)
 
+    @property
+    def has_caller(self) -> bool:
+        """Whether the calling code runs in one of these tasks."""
+        return asyncio.current_task() in self._running
+
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled() and isinstance(error := task.exception(), Exception):

@@ -309,8 +309,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
         This takes at most `timeout` seconds (by default about seven). Leaving an `async with` block without
         an error also commits the records that were returned last, unless another task has them, or was
-        cancelled while it had them. Closing a closed consumer does nothing.
+        cancelled while it had them. A second call only waits for the first.
         """
+        if self._closed and self._tasks.has_caller:
+            return  # called from `on_revoke`, whose end the first call waits for
         timeout = in_seconds(timeout)
         began = self._now()
         try:

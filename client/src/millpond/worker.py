@@ -230,13 +230,15 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
                     await self._has_ended.wait()
             return
         self._is_closed = True
-        self._connection.release(self)
         self._source.end()
         try:
             await self._source.close(timeout)
         finally:  # also if this call is cancelled
-            await self._replies.close()
-            self._has_ended.set()
+            try:
+                await self._replies.close()
+            finally:
+                self._connection.release(self)
+                self._has_ended.set()
 
     @property
     def finished(self) -> bool:

@@ -379,3 +379,9 @@ async def test_a_producer_leaves_no_task_behind(served: Served, topic: str) -> N
     async with millpond.connect(served.address) as client, client.producer() as producer:
         await producer.send(topic, b"v")
     assert clients_tasks() <= before
+
+
+@pytest.mark.parametrize("option", ["linger", "delivery_timeout"])
+async def test_a_duration_that_is_a_string_is_named(client: millpond.Client, option: str) -> None:
+    with pytest.raises(TypeError, match=f"{option} must be seconds or a timedelta, not str"):
+        client.producer(**{option: "20ms"})

@@ -162,6 +162,8 @@ class LoopThread:
                 if not call.is_over:
                     call.done.acquire(timeout=CANCEL_SECONDS)
             raise
+        if self._ended and isinstance(call.error, asyncio.CancelledError):
+            raise ClientClosed(what="client", outcome=Outcome.UNKNOWN)  # by another thread, during the call
         if call.error is not None:
             raise call.error
         result: T = call.result

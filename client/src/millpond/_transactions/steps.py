@@ -157,7 +157,8 @@ class Steps(Buffer):
         """Return the offsets of the consumers that are bound to the producer, and of its client's other
         consumers.
         """
-        beside = (each.binding for each in parts_in(self.producer.connection, ConsumerPart))
+        consumers = parts_in(self.producer.connection, ConsumerPart)
+        beside = (each.binding for each in consumers if not each.binding.is_closed)
         return [Offsets(each) for each in self.transactional.consumers | dict.fromkeys(beside)]
 
     def _participants(self, *, with_offsets: bool = True) -> list[Participant]:

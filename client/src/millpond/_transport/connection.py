@@ -318,7 +318,7 @@ class Connection:
             self._holding[id(child)] = holding
 
     def release(self, child: Child) -> None:
-        """Remove a closed child."""
+        """Remove a child that has finished closing. Until then, `close` has to wait for it."""
         self.children.pop(id(child), None)
         self._holding.pop(id(child), None)
 

@@ -229,8 +229,8 @@ class Consumer(Closing, Generic[K, V]):
         return self._thread.call(lambda: self._inner.paused)
 
     def close(self, timeout: Duration | None = None) -> None:
-        """End the consumer's streams and tasks, within `timeout` seconds if given. Closing again does
-        nothing.
+        """End the consumer's streams and tasks, within `timeout` seconds if given. A second call only waits
+        for the first.
         """
         self._end(lambda: self._inner.close(timeout))
 

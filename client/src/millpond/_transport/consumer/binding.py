@@ -109,7 +109,7 @@ class Binding:
         """Transactional ids with an abort after which the program has read on without a rewind. Their
         transactions cannot add offsets, which would skip the aborted records.
         """
-        self._is_closed = False
+        self.is_closed = False
         self._revoking: ReaderScope | None = None
         """The scope in which `on_revoke` runs, if it has stranded records; see `revoking`."""
 
@@ -150,7 +150,7 @@ class Binding:
         self.is_declared |= is_declared
         if is_declared and current_draft(producer) is None:
             forget_stranded(producer)
-        if not self._is_closed:
+        if not self.is_closed:
             producer.consumers[self] = None
 
     def unbind(self) -> None:
@@ -320,9 +320,9 @@ class Binding:
 
     def closed(self) -> None:
         """Note that the consumer is closed. Transactions based on its uncommitted records are refused."""
-        if self._is_closed:
+        if self.is_closed:
             return
-        self._is_closed = True
+        self.is_closed = True
         if self._revoking is not None:
             self._revoking.is_open = False  # the task that closes goes on to other work
         self.unbind()
