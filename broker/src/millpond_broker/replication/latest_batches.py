@@ -80,6 +80,8 @@ class LatestBatches:
             return []
         if offset < log.compacted_to or not log.log_start <= offset < below:
             return []
+        if self._batches[0][0] == offset:
+            return [self._batches[0]]  # what readers that keep up ask for
         found = []
         for batch in self._batches:
             base_offset = batch[0]

@@ -8,7 +8,7 @@ current turn of the event loop, and runs its stages in this order:
     push         one message for each follower, which then syncs while this broker does
     acknowledge  one message for each leader
     respond      one response for each producer
-    deliver      one fetch message for each reader; there may be hundreds, so producers go first
+    deliver      one fetch message for each reader
     sync         one sync for all logs; it is last, because the event loop may wait for it
 
 A round has no outcome of its own, and never waits for a partition. A step sends what its partitions have
@@ -51,8 +51,7 @@ class Rounds:
         self.respond: Final = Stage(self)
         self.deliver: Final = Stage(self)
         self.sync: Final = Stage(self)
-        self._replies = (self.acknowledge, self.respond, self.deliver)
-        self._stages = (self.append, self.push, *self._replies, self.sync)
+        self._stages = (self.append, self.push, self.acknowledge, self.respond, self.deliver, self.sync)
         self.is_open = False
         """Whether the end of the round is scheduled or running. No step is due otherwise."""
 
@@ -68,7 +67,11 @@ class Rounds:
         was_open, self.is_open = self.is_open, True
         try:
             apply(*arguments)
-            _run(self._replies)
+            # The shorter stage goes first, so that a producer never waits for hundreds of readers.
+            if len(self.respond.due) < len(self.deliver.due):
+                _run((self.acknowledge, self.respond, self.deliver))
+            else:
+                _run((self.acknowledge, self.deliver, self.respond))
         finally:
             if not was_open:
                 self._close()

@@ -47,8 +47,16 @@ def test_replies_to_a_sync_do_not_wait_for_the_end_of_the_turn(is_open):
     if is_open:
         broker.add("sync")
     broker.rounds.complete(broker.add, *STAGES)
-    assert broker.ran == ["acknowledge", "respond", "deliver"]
+    assert broker.ran == ["acknowledge", "deliver", "respond"]
     assert broker.end_turn() == ["append", "push", "sync"]
+
+
+def test_a_producer_does_not_wait_for_many_readers():
+    broker = Broker()
+    for number in range(3):
+        broker.rounds.deliver.add(partial(broker.ran.append, number))
+    broker.rounds.complete(broker.add, "respond")
+    assert broker.ran == ["respond", 0, 1, 2]
 
 
 def test_a_step_that_raises_loses_no_other():
