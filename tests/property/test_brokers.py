@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from tests.sim.cluster.mutants import MUTANTS, Mutant
+from tests.support.small_bounds import LONG_ROUNDS_FROM
 
 SEEDS = 16
 SEED_SECONDS = 12
@@ -42,6 +43,12 @@ def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[s
         check=False,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
     )
+
+
+@pytest.mark.gate
+def test_acknowledged_records_survive_faults_in_the_middle_of_rounds() -> None:
+    ran = told("--first", str(LONG_ROUNDS_FROM), "--seeds", "5", "--seconds", str(SEED_SECONDS))
+    assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
 @pytest.mark.gate

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
 from random import Random
 from unittest.mock import patch
 
@@ -12,10 +14,11 @@ from millpond._transport.backup import restoring
 from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
 from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
+from millpond_broker.core.replication.rounds import Rounds, Step
 from millpond_broker.core.schedules import changes
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_leases
-from millpond_broker.replication import group_sync
+from millpond_broker.replication import group_sync, replica_manager
 from millpond_broker.storage import journal
 
 SMALL_BOUNDS = (
@@ -85,4 +88,24 @@ def busy_journal(seed: int) -> Iterator[None]:
                 (journal, "PREPARED_BYTES", 1500),
             ):
                 stack.enter_context(patch.object(*each))
+        yield
+
+
+LONG_ROUNDS_FROM = 2_000_000
+"""From this seed on, even seeds have long rounds."""
+
+
+@contextmanager
+def long_rounds(seed: int) -> Iterator[None]:
+    """While it lasts, a broker's rounds take up to 20 ms, if the seed is one of those. In virtual time, a
+    round otherwise has a single message, and no fault happens in the middle of one (rule 75).
+    """
+    random = Random(f"rounds {seed}")
+
+    def slow_rounds(schedule: Callable[[Step], object]) -> Rounds:
+        loop, context = asyncio.get_running_loop(), copy_context()
+        return Rounds(lambda end: loop.call_later(random.uniform(0, 0.02), schedule, end, context=context))
+
+    is_long = seed >= LONG_ROUNDS_FROM and seed % 2 == 0
+    with patch.object(replica_manager, "Rounds", slow_rounds if is_long else Rounds):
         yield

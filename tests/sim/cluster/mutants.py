@@ -39,6 +39,7 @@ from tests.sim.cluster.firewall import BLOCKED
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.run import Plan, Report, Run, run
 from tests.sim.cluster.workload import SdkWorkload
+from tests.support.small_bounds import LONG_ROUNDS_FROM
 
 FAULTS: Final = ("kill", "power", "isolate leader", "pause", "break", "power all")
 
@@ -529,7 +530,7 @@ MUTANTS: Final = (
         "pack",
         lambda pieces, directory_id: journal_file.pack([*pieces][:1], directory_id),
         ("isr-reaches-hw", "leader-completeness"),
-        found_by=1004,
+        found_by=LONG_ROUNDS_FROM,
         kinds=("power all",),
         seconds=6.0,
     ),

@@ -33,7 +33,7 @@ from tests.sim.cluster.topics import CHANGES
 from tests.sim.cluster.workload import ModelWorkload, SdkWorkload, Workload
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.support.small_bounds import busy_journal, small_bounds
+from tests.support.small_bounds import busy_journal, long_rounds, small_bounds
 
 RUN_SECONDS: Final = 20.0
 """Of faults."""
@@ -243,7 +243,13 @@ def run(plan: Plan) -> Report:
         voters = 3 if plan.seed % (2 * MANY_EVERY) == MANY_EVERY - 1 else None
         return World(loop, plan.seed, 5 if many else 3, lag_seconds=lag, voters=voters if many else None)
 
-    with small_coordinators(plan.seed), busy_journal(plan.seed), running(make) as world, installed(world):
+    with (
+        small_coordinators(plan.seed),
+        busy_journal(plan.seed),
+        long_rounds(plan.seed),
+        running(make) as world,
+        installed(world),
+    ):
         simulated = Run(plan, world)
         world.on_round.append(simulated.invariants.look)
         started_at = world.loop.time()
