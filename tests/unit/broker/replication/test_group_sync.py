@@ -123,5 +123,5 @@ async def test_the_event_loop_waits_for_syncs_only_while_the_disk_is_fast(monkey
         calls.start = start = Mock(wraps=calls.start)
         for seconds in (0.0005, *[0.6 * SLOW_SECONDS] * 3):
             monkeypatch.setitem(globals(), "SYNC_SECONDS", seconds)
-            await disk.send(0, 1)
+            await disk.send(0, 1, 2)
         assert [call.args[-1] for call in start.call_args_list] == [0, *[JOURNAL_BLOCK_SECONDS_MAX] * 2, 0]
