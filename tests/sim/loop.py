@@ -150,6 +150,8 @@ class SimLoop(asyncio.BaseEventLoop):
         """Whose callbacks ran in the round before."""
         self.on_round: Callable[[], None] = lambda: None
         """Called after all that was ready at once has run."""
+        self.is_injected_crash: Callable[[Owner | None, object], bool] = lambda _owner, _error: False
+        """Whether an error is the simulated power loss that is about to end this process."""
         self.on_failure: Callable[[Owner | None, str], None] | None = None
         """Told of what went wrong in an owner's callback or task; None: `run` raises it."""
         self._now = now
@@ -217,6 +219,8 @@ class SimLoop(asyncio.BaseEventLoop):
         if owner is not None and owner.is_dead:
             return
         error = context.get("exception")
+        if self.is_injected_crash(owner, error):
+            return
         told = f"{context.get('message')}: {error!r} ({about or context.get('handle')!r})"
         if self.on_failure is not None and owner is not None:
             self.on_failure(owner, told)

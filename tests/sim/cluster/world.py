@@ -20,6 +20,7 @@ from tests.sim.cluster.metadata import Voters
 from tests.sim.cluster.network import Network
 from tests.sim.cluster.peers import SimPeerStreams, address_of, through_codecs
 from tests.sim.cluster.process import BrokerHost, config_of
+from tests.sim.disk import SimulatedCrash
 from tests.sim.loop import OWNER, Owner, SimLoop, simulated
 
 TRACE_EVENTS: Final = 400
@@ -116,6 +117,7 @@ class World:
         )
         self.failure: Anomaly | None = None
         loop.on_failure = self._failed
+        loop.is_injected_crash = self._is_injected_crash
 
     def note(self, what: str, about: Any = None) -> None:
         """Something happened: it is part of the trace, and of what two equal runs have in common."""
@@ -189,6 +191,9 @@ class World:
         hosts = [host for cluster in (self, *self.neighbours) for host in cluster._machines]
         return any(host.owner is owner and host.disk._crashed for host in hosts)
 
+    def _is_injected_crash(self, owner: Owner | None, error: object) -> bool:
+        return isinstance(error, SimulatedCrash) and self.is_crashing(owner)
+
     def broker_gone(self, host: BrokerHost) -> None:
         """A process of a broker ended, however."""
         for tell in self.on_gone:
@@ -234,6 +239,7 @@ class Neighbour(World):
         on_failure = first.loop.on_failure
         super().__init__(first.loop, first.seed + NEIGHBOUR_SEEDS, brokers)
         first.loop.on_failure = on_failure
+        first.loop.is_injected_crash = first._is_injected_crash
         first.neighbours.append(self)
         first.on_round.append(self.look)
 
