@@ -66,7 +66,7 @@ async def test_a_caller_that_stops_reading_and_leaves_has_cost_one_read(monkeypa
     await stream.is_stuck.wait()
     stream.leaves.set()
     await stream.task
-    assert (asyncio.all_tasks(), stream.reads, budget.turns.locked()) == (before, reads, False)
+    assert (asyncio.all_tasks() - before, stream.reads, budget.turns.locked()) == (set(), reads, False)
 
 
 async def test_slow_callers_make_way_for_a_quick_one_and_lose_nothing():

@@ -18,7 +18,7 @@ async def test_the_last_of_very_many_addresses_wins_and_the_silent_ones_are_ende
     before = asyncio.all_tasks()
     async with asyncio.timeout(WAIT_SECONDS):
         assert await race(range(500), attempt) == 499
-    assert asyncio.all_tasks() == before
+    assert asyncio.all_tasks() - before == set()
 
 
 async def test_a_failure_begins_the_next_attempt_at_once_and_a_success_spares_the_rest(monkeypatch):

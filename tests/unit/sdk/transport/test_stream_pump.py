@@ -86,4 +86,4 @@ async def test_a_stream_that_the_broker_does_not_end_is_cancelled_and_leaves_no_
         pump.start_writer(MessageWriter(None for _ in itertools.count()))
         assert await pump.result(timeout=0) is None
     assert stream.is_cancelled
-    assert asyncio.all_tasks() == before
+    assert asyncio.all_tasks() - before == set()
