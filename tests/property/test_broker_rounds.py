@@ -96,6 +96,29 @@ def test_each_batch_has_the_result_that_it_would_have_alone(seed):
     play(story, brokers=1, voters=1)
 
 
+@pytest.mark.parametrize("damaged", [batch(1, 1)[:-1] + b"?", b""], ids=["checksum", "empty"])
+def test_a_rejection_does_not_overtake_the_one_that_caused_it(damaged):
+    async def serve(broker, topic_id):
+        async with broker.produce_stream() as session:
+            responses = asyncio.Queue()
+            session.wake = lambda: responses.put_nowait(session.take())
+            sent = [batch(1), damaged, batch(1, 2)]  # the second waits in the coalescer
+            session.offer([Batch(number, topic_id, 0, data) for number, data in enumerate(sent)], Acks.ALL)
+            return await asyncio.wait_for(responses.get(), 1)
+
+    async def story(world, client):
+        await make_topic(world, client)
+        host = world.hosts[1]
+        serving = serve(host.broker, world.image.topic_ids["t"])
+        response = await asyncio.create_task(serving, context=host.owner.context)
+        assert [(each.id, type(each.error)) for each in response] == [
+            (1, CorruptBatch),
+            (2, OutOfOrderSequence),
+        ]
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_turn_does_not_exceed_the_depth_of_a_queue():
     async def story(world, client):
         await make_topic(world, client)
@@ -142,7 +165,7 @@ def test_a_round_has_one_sync_one_response_and_one_fetch_message_and_waits_for_n
     async def serve(host, topic_id):
         broker, responses, messages = host.broker, [], []
         async with broker.produce_stream() as producer, broker.fetch_stream() as reader:
-            producer.flush = lambda: responses.append([each.id for each in producer.take() if not each.error])
+            producer.flush = lambda: responses.append({each.id: not each.error for each in producer.take()})
             reader.flush = lambda: messages.append(
                 [each.handle - 1 for each in reader.take().fetched if each.batches]
             )
@@ -159,7 +182,9 @@ def test_a_round_has_one_sync_one_response_and_one_fetch_message_and_waits_for_n
             producer.offer([Batch(number, topic_id, number, batch(1)) for number in range(6)], Acks.ALL)
             await asyncio.sleep(0.2)
             healthy = list(range(bool(fault), 6))
-            assert responses == [each for each in messages if each] == [healthy]
+            rejections = [{0: False}] if fault == "failed" else []  # they do not wait for the sync
+            assert responses == [*rejections, dict.fromkeys(healthy, True)]
+            assert [each for each in messages if each] == [healthy]
             assert broker.metrics.syncs == syncs + 1
             host.disk.heal()
             reader.close()

@@ -3,7 +3,8 @@
 Invariants:
 
 - The batches of a stream reach each partition in the order in which they arrived.
-- A batch gets at most one result. The results of a round are sent in one message (rule 75).
+- A batch gets at most one result. The results of a round are sent in one message (rule 75), in the order in
+  which they became known.
 - Two limits bound the unacknowledged bytes: one for the stream and one for all streams of the broker. While a
   limit is reached, the broker does not read from the stream, which blocks the sender.
 
@@ -27,6 +28,7 @@ from millpond.wire.needs import Need
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.observe.recent_batches import WrittenBatch
 from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Appended, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -188,7 +190,7 @@ class ProduceSession:
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self.flush: Callable[[], None] = lambda: self.wake()  # noqa: PLW0108 - `wake` is set later
         """Called instead of `wake` by a round that has results for this stream. It may call `take`."""
-        # The appended batches that the current round has settled.
+        # The batches that the current round has settled. Their bytes still count as unanswered.
         self._settled: list[Result] = []
         self._has_room: asyncio.Event | None = None
         """Set when the stream's own limits may allow reading again. None until `room` has had to wait."""
@@ -332,7 +334,7 @@ class ProduceSession:
         """Whether a batch may wait in the coalescer, to share a write with batches of other streams."""
         if batch.follows is not None or batch.first_epoch is not None:
             return False  # `Partition.produce_together` has no checks for these
-        return 0 < len(batch.data) <= BATCH_BYTES_MAX and not self._is_coalescing
+        return len(batch.data) <= BATCH_BYTES_MAX and not self._is_coalescing
 
     def coalesced_was_appended(
         self, result: Result, partition: Partition, outcome: Appended | MillpondError
@@ -379,23 +381,24 @@ class ProduceSession:
 
     def _add_error(self, batch_id: int, error: MillpondError) -> None:
         self._results.append(Result(batch_id, self, error=error))
-        self.wake()
+        self._partitions.rounds.respond.add(self._respond)
 
     def settled(self, result: Result) -> None:
         """Add the result of an accepted batch to this round's response."""
         if not self._settled:
             self._partitions.rounds.respond.add(self._respond)
         self._settled.append(result)
+        if not self._closed:
+            self._results.append(result)
 
     def _respond(self) -> None:
-        """Release the batches that this round has settled, and send their results."""
+        """Release the batches that this round has settled, and send its results."""
         settled, self._settled = self._settled, []
         now = self._clock.monotonic()
         size_bytes = sum(map(_SIZE, settled))
         self._unanswered_bytes -= size_bytes
         self._backlog.remove(size_bytes)
         if not self._closed:
-            self._results += settled
             self.flush()
         if self._has_room is not None:
             self._has_room.set()
@@ -413,7 +416,9 @@ class ProduceSession:
                 append_seconds = result.appended_at - received_at
                 key = batch.partition.key
                 metrics.recent.add(
-                    (key, batch.base_offset, batch.next_offset, received_ms, append_seconds, seconds)
+                    WrittenBatch(
+                        key, batch.base_offset, batch.next_offset, received_ms, append_seconds, seconds
+                    )
                 )
 
     def end_of_input(self) -> None:
@@ -435,7 +440,7 @@ class ProduceSession:
         error of `fail` if there is one.
         """
         if not self._results:
-            if not self._unanswered_bytes:
+            if not self._unanswered_bytes and not self._is_coalescing:
                 if self._error is not None:
                     raise self._error
                 if self._input_ended:
