@@ -91,6 +91,6 @@ def test_a_call_that_outlasts_the_last_client_raises_client_closed(monkeypatch):
 
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(thread.run, forever)
-        began.wait()
+        assert began.wait(30)
         thread.release()
-        assert isinstance(call.exception(), ClientClosed)
+        assert isinstance(call.exception(30), ClientClosed)

@@ -36,18 +36,18 @@ class RecentBatches:
     """A bounded history of acknowledged batches, searchable by partition and offset."""
 
     def __init__(self) -> None:
-        self._new: deque[tuple[tuple[bytes, int], int, int, int, float, float]] = deque(maxlen=BATCHES_MAX)
+        self._new: deque[WrittenBatch] = deque(maxlen=BATCHES_MAX)
         """The batches that were added since the last query. The next query moves them to `_known`."""
         self._known: deque[WrittenBatch] = deque()
         """The batches in `_by_partition`, oldest first."""
         self._by_partition: dict[tuple[bytes, int], deque[WrittenBatch]] = {}
         self.add = self._new.append
-        """Adds an acknowledged batch, as a tuple with the fields of `WrittenBatch`."""
+        """Adds an acknowledged batch. It is called for every batch, so it is a bare `deque.append`."""
 
     def find(self, partition: tuple[bytes, int], offset: int) -> WrittenBatch | None:
         """Return the batch with this offset; None: it is not known, or was lost in a fail-over."""
         while self._new:
-            batch = WrittenBatch(*self._new.popleft())
+            batch = self._new.popleft()
             self._known.append(batch)
             self._by_partition.setdefault(batch.partition, deque()).append(batch)
             if len(self._known) > BATCHES_MAX:

@@ -468,10 +468,11 @@ class FetchSession:
         offset = subscription.next_offset
         end = into.high_watermark
 
-        # The batches of the latest rounds are in memory, and have no gaps.
-        batches: Sequence[bytes | memoryview]
-        batches, next_offset = partition.latest.read_bytes(log, offset, bytes_max, end, with_frames=False)
-        if not batches or log.producers.transactions.aborted or self._read_ahead.chunks:
+        # The latest batches are in memory and have no gaps, so they need no parsing unless some are aborted.
+        batches: Sequence[bytes | memoryview] = ()
+        if not log.producers.transactions.aborted and not self._read_ahead.chunks:
+            batches, next_offset = partition.latest.read_bytes(log, offset, bytes_max, end, with_frames=False)
+        if not batches:
             stored = self._read_log(subscription, log, range(offset, end), bytes_max)
             if isinstance(stored, BatchesInFile):
                 into.in_file = stored

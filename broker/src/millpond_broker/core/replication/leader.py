@@ -141,9 +141,7 @@ class Leader(Generic[W]):
 
     @property
     def high_watermark(self) -> int:
-        """Consumers can read below this offset. Only `_commit` changes it, and it never decreases within the
-        epoch.
-        """
+        """Consumers can read below this offset. It never decreases within the epoch."""
         return self._ends.high_watermark
 
     @property
@@ -332,7 +330,7 @@ class Leader(Generic[W]):
         ends.first_offset = log_start if first_offset is None else first_offset
         ends.own_end = own_end
         if not has_news and not self._has_open_decisions:
-            return self._commit()
+            return self._advance_high_watermark()
         if log_end > ends.log_end:
             self._append_times.appended(ends.log_end, now_ms)
         ends.log_start = log_start
@@ -395,7 +393,7 @@ class Leader(Generic[W]):
         self.followers.acknowledged(sender, acknowledgement, now_ms)
         if self._has_open_decisions or acknowledgement.leaves:
             return self._step(now_ms)
-        return self._commit()
+        return self._advance_high_watermark()
 
     def lost(self, sender: Member, session: int, now_ms: int) -> LeaderEffects[W]:
         """Note that the stream of a session was closed."""
@@ -437,10 +435,9 @@ class Leader(Generic[W]):
             has_something_to_commit = before < ends.log_end or bool(self._for_roll_call.heap)
             if wanted is None and has_something_to_commit:
                 wanted = self.in_sync.want((), {}, (), now_ms, clears_elr=True)
-        committed = [*self._commit().committed] if may_commit else []
+        committed = [*self._advance_high_watermark().committed] if may_commit else []
         has_moved = ends.high_watermark > before
-        assert ends.first_offset <= ends.log_start <= ends.high_watermark, "what is trimmed was committed"
-        assert ends.high_watermark <= ends.own_end <= ends.log_end, "what is committed is here"
+        self._check_ends()
 
         # Then the other callers whose waits have ended.
         if self._for_log_start:
@@ -456,13 +453,20 @@ class Leader(Generic[W]):
             return LeaderEffects(has_moved, written, committed, too_few, wanted, push_to)
         return NO_EFFECTS
 
-    def _commit(self) -> LeaderEffects[W]:
+    def _advance_high_watermark(self) -> LeaderEffects[W]:
         """Move the high watermark as far as the replicas have come (rule 6). The ISR must be large enough."""
         end = self._committed_end()
-        if end <= self._ends.high_watermark:
-            return NO_EFFECTS
-        self._ends.high_watermark = end
-        return LeaderEffects(True, [], self._for_high_watermark.reached(end), [], None, [])
+        effects = NO_EFFECTS
+        if end > self._ends.high_watermark:
+            self._ends.high_watermark = end
+            effects = LeaderEffects(True, [], self._for_high_watermark.reached(end), [], None, [])
+        self._check_ends()
+        return effects
+
+    def _check_ends(self) -> None:
+        ends = self._ends
+        assert ends.first_offset <= ends.log_start <= ends.high_watermark, "what is trimmed was committed"
+        assert ends.high_watermark <= ends.own_end <= ends.log_end, "what is committed is here"
 
     def _review_isr_candidate(self, follower: FollowerProgress, now_ms: int) -> None:
         """Determine whether a replica is joining the ISR (rule 10), or is awaited (rule 54).

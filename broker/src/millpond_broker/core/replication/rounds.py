@@ -60,7 +60,7 @@ class Rounds:
         self.is_open = True
         self._schedule(self._end)
 
-    def complete(self, apply: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
+    def apply_and_reply(self, apply: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         """Apply a sync's results or another broker's message, and send the replies that this releases
         without waiting for the end of the turn. The caller must not be in the middle of a change.
         """

@@ -662,23 +662,26 @@ class Fetcher:
         """Drop the items that `pop` would skip next."""
         while self.buffer.has_stale_next():
             item = self.buffer.pop()
-            if isinstance(item, FetchedBatch) and item.session in self.sessions:
-                self.sessions[item.session].buffered_bytes -= item.size_bytes
+            if isinstance(item, FetchedBatch):
+                self._release(item)
+
+    def _release(self, item: FetchedBatch) -> None:
+        """Stop counting a batch against its session's share of the buffer."""
+        if item.session in self.sessions:
+            self.sessions[item.session].buffered_bytes -= item.size_bytes
 
     def pop_batch(self) -> FetchedBatch | None:
         """Return the next item if it is a batch for the user. Any other item stays in the buffer."""
         item = self.buffer.pop_batch()
-        if item is not None and item.session in self.sessions:
-            self.sessions[item.session].buffered_bytes -= item.size_bytes
+        if item is not None:
+            self._release(item)
         return item
 
     def pop(self, now: float) -> Fetched | None:
         """Return the next item for the user, or None. After an error, the partition is fetched again."""
         while (item := self.buffer.pop()) is not None:
             if isinstance(item, FetchedBatch):
-                session = self.sessions.get(item.session)
-                if session is not None:
-                    session.buffered_bytes -= item.size_bytes
+                self._release(item)
             if item.cursor is None:
                 return item
             if item.generation != item.cursor.generation:

@@ -46,7 +46,7 @@ def test_replies_to_a_sync_do_not_wait_for_the_end_of_the_turn(is_open):
     broker = Broker()
     if is_open:
         broker.add("sync")
-    broker.rounds.complete(broker.add, *STAGES)
+    broker.rounds.apply_and_reply(broker.add, *STAGES)
     assert broker.ran == ["acknowledge", "deliver", "respond"]
     assert broker.end_turn() == ["append", "push", "sync"]
 
@@ -55,7 +55,7 @@ def test_a_producer_does_not_wait_for_many_readers():
     broker = Broker()
     for number in range(3):
         broker.rounds.deliver.add(partial(broker.ran.append, number))
-    broker.rounds.complete(broker.add, "respond")
+    broker.rounds.apply_and_reply(broker.add, "respond")
     assert broker.ran == ["respond", 0, 1, 2]
 
 
