@@ -220,6 +220,7 @@ class TableReader(Consumer[Any, Any]):
 
         Raises ReadAgain, the errors of a consumer, and OperationTimeout if a load waits for a transaction.
         """
+        self._check()
         found = await self._wait_for_result(self._attempt, None, wait=True)
         assert found is not None, "there is no end"
         return found[0]

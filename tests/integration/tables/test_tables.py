@@ -143,6 +143,32 @@ async def test_a_table_does_not_mix_two_topics_of_one_name(client: Client, millp
     assert told == [(b"old", b"1"), (b"old", None), (b"new", b"2")]
 
 
+@pytest.mark.parametrize("partitions", [1, 2])
+async def test_a_table_reloads_before_it_applies_records_of_a_recreated_topic(
+    client: Client, millpond_topic: str, partitions: int
+) -> None:
+    """The records of the new topic are already fetched when `on_change` returns."""
+    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
+    seen: list[dict[bytes, bytes]] = []
+    replaced = asyncio.Event()
+
+    async def on_change(_key: bytes, _value: bytes | None) -> None:
+        seen.append(dict(table))
+        await replaced.wait()
+
+    async with client.table(millpond_topic, on_change=on_change) as table, client.producer() as producer:
+        await producer.send(millpond_topic, b"1", key=b"old")
+        await until(lambda: seen)
+        await client.admin.delete_topic(millpond_topic)
+        await client.admin.create_topic(millpond_topic, partitions=partitions, config=COMPACT)
+        await producer.send(millpond_topic, b"2", key=b"new", partition=partitions - 1)
+        await until(lambda: table._consumer._fetcher.buffer.bytes)
+        replaced.set()
+        await table.catch_up()
+        await until(lambda: len(seen) >= 3)
+    assert seen == [{b"old": b"1"}, {b"new": b"2"}, {b"new": b"2"}]
+
+
 async def test_a_group_goes_on_in_a_topic_that_was_altered(client: Client, millpond_topic: str) -> None:
     """Offsets are missing all at once."""
     await client.admin.create_topic(millpond_topic, partitions=1)
