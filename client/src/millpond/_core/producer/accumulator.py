@@ -671,8 +671,7 @@ class TopicIntake:
     ) -> PendingBatch | None:
         """Take room for a record in the buffer and in an open batch. Returns None if the buffer has none."""
         accumulator = self.accumulator
-        if not self._is_checked:
-            accumulator.tick()
+        accumulator.tick()
         assert granted_bytes in (None, 0, size), "the record uses exactly the room that it waited for"
         batch = self._open_batch(number, size, patience_s)
         if not (granted_bytes or accumulator.take_room(size)):
@@ -680,11 +679,11 @@ class TopicIntake:
                 batch.queue.discard(batch)
             return None
         batch.leased += size
-        if not self._is_checked:
-            if accumulator.crowded:
-                return batch
-            accumulator.hot_topics[self] = None
-            self._is_checked = not self._checks_each_record
+        if not self._is_checked and accumulator.crowded:
+            return batch
+        # Even if the topic is checked: `cool` drops the entry of a signal handler that sends while it runs.
+        accumulator.hot_topics[self] = None
+        self._is_checked = not self._checks_each_record
         # A sender that awaits each record never adds a second one, and would lease room in vain. Records that
         # find a hot batch do not raise its patience, so that has to suffice already.
         if batch.fields and (number is None or batch.patience_s == math.inf):
@@ -718,7 +717,9 @@ class TopicIntake:
                     self.accumulator.cool()
                     queue.close_open()
         if (batch := queue.open) is None:
-            batch = queue.open = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
+            batch = self.accumulator.new_batch(queue, patience_s if self._can_move else math.inf)
+            queue.close_open()  # a signal handler may have opened a batch meanwhile
+            queue.open = batch
             return batch
         if batch.left:
             self.accumulator.return_lease(batch)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from types import MappingProxyType
+from unittest.mock import Mock
 
 import pytest
 
@@ -138,6 +140,40 @@ def test_all_records_of_a_tick_share_one_timestamp() -> None:
     topic.close(first.queue)
     decoded = decode_batch(parse_batch(first.encode(Codec.NONE)))
     assert list(decoded.timestamps) == [100_000, 100_000, 100_500]
+
+
+def test_later_records_begin_a_tick_after_a_signal_handler_has_sent_during_cooling() -> None:
+    clock = Clock()
+    topic = intake(clock)
+
+    class Interrupted(dict[TopicIntake, None]):
+        def __iter__(self) -> Iterator[TopicIntake]:
+            return iter([*super().__iter__(), handler])
+
+    handler = Mock(_cool=lambda: topic.add(b"signal", None, NO_HEADERS, 1, None))
+    topic.add(b"first", None, NO_HEADERS, 0, None)
+    topic.accumulator.hot_topics = Interrupted(topic.accumulator.hot_topics)
+    topic.accumulator.cool()
+    for ticks in 2, 3, 4:
+        topic.accumulator.end_tick()
+        topic.add(b"later", None, NO_HEADERS, 2, None)
+        assert clock.ticks == ticks
+
+
+def test_a_batch_that_a_signal_handler_opens_during_a_send_stays_in_its_queue() -> None:
+    topic = intake(Clock())
+    accumulator = topic.accumulator
+    new_batch = accumulator.new_batch
+
+    def interrupted(queue: PartitionQueue, patience_s: float) -> PendingBatch:
+        del accumulator.new_batch
+        topic.add(b"signal", None, NO_HEADERS, 0, None)
+        return new_batch(queue, patience_s)
+
+    vars(accumulator)["new_batch"] = interrupted
+    batch, _ = topic.add(b"interrupted", None, NO_HEADERS, 0, None)
+    assert [*batch.queue.ready, batch.queue.open] == [*accumulator.unsettled.values()]
+    assert [len(each) for each in accumulator.unsettled.values()] == [1, 1]
 
 
 def test_leased_and_free_bytes_always_add_up_to_the_buffer() -> None:
