@@ -470,6 +470,7 @@ class FetchSession:
 
         # The latest batches are in memory and have no gaps, so they need no parsing unless some are aborted.
         batches: Sequence[bytes | memoryview] = ()
+        next_offset = offset
         if not log.producers.transactions.aborted and not self._read_ahead.chunks:
             batches, next_offset = partition.latest.read_bytes(log, offset, bytes_max, end, with_frames=False)
         if not batches:
