@@ -279,7 +279,8 @@ def test_the_runbook_elects_a_stale_replica_and_sends_again_what_was_set_aside(s
     waited = operator.follow("millpond cluster wait --up-to 0 2>&1 || echo status $?")
     assert re.search(r"not healthy after 0 s: .*\nstatus 1", waited)
 
-    operator.follow(recipe("data-loss.md", "--unclean"), {"NAME": "orders", "P": 0})
+    said = operator.follow("exec 2>&1\n" + recipe("data-loss.md", "--unclean"), {"NAME": "orders", "P": 0})
+    assert said.startswith("warning:")
     assert operator.values("orders") == [b"on both"]
     cluster.restart(1)
     block_until(lambda: len(partition().isr) == 2)

@@ -353,6 +353,11 @@ def elect_leaders(
     """
     if topic is None and (partition or unclean):
         raise click.UsageError("--partition and --unclean need --topic")
+    if unclean:
+        say(
+            "warning: if the new leader lacks records, their offsets and table versions will be reused for"
+            " other records. Do not rely on offsets or versions that were stored outside the cluster."
+        )
 
     async def work(client: Client) -> dict[TopicPartition, int]:
         return await client.admin.elect_leaders(topic, partitions=partition or None, unclean=unclean)
