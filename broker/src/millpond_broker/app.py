@@ -102,14 +102,26 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="stop when the parent process exits, or when standard input is closed if it is a pipe",
     )
     parser.add_argument("--alone", action="store_true", help="recover as a single-broker cluster")
+    parser.add_argument(
+        "--with",
+        dest="survivors",
+        type=Path,
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="DIR",
+        help="with --alone: import records from the data directories of other stopped brokers",
+    )
     parser.add_argument("--lose-records", action="store_true", help="with --alone: accept missing records")
     parser.add_argument("--dry-run", action="store_true", help="with --alone: only show possible data loss")
     parent = os.getppid()
     arguments = parser.parse_args(argv)
-    if (arguments.lose_records or arguments.dry_run) and not arguments.alone:
-        parser.error("--lose-records and --dry-run need --alone")
+    if (arguments.lose_records or arguments.dry_run or arguments.survivors) and not arguments.alone:
+        parser.error("--with, --lose-records and --dry-run need --alone")
     say = partial(print, file=sys.stderr, flush=True)
-    alone = Alone(say, arguments.lose_records, arguments.dry_run) if arguments.alone else None
+    alone = None
+    if arguments.alone:
+        alone = Alone(say, arguments.lose_records, arguments.dry_run, tuple(arguments.survivors))
     overrides = {} if arguments.log_level is None else {"broker.log_level": arguments.log_level}
     raise_descriptor_limit()
     keep_freed_memory()

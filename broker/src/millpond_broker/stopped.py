@@ -12,7 +12,6 @@ directory lacks partitions, or its replicas are behind or damaged.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import logging
 import os
 import shutil
@@ -37,7 +36,8 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.access import admin_token
 from millpond_broker.app import assemble
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
-from millpond_broker.cluster.takeover import Logs, logs_in, losses_of, take_over
+from millpond_broker.cluster.survivors import Logs, logs_in, losses_of
+from millpond_broker.cluster.takeover import take_over
 from millpond_broker.config import load
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.cluster.takeover import Gap, gaps
@@ -51,12 +51,11 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.platforms import raise_descriptor_limit
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.storage.directory import LOCK, OF_FILE_SYSTEMS, DataDirectory
-from millpond_broker.storage.files import OsFiles
+from millpond_broker.storage.files import Lock, OsFiles, ReadOnlyFiles
+from millpond_broker.storage.importing import SPARE_BYTES, finish_import
 from millpond_broker.system import DiskThread, IdleClock
 
 HOST: Final = "127.0.0.1"
-SPARE_BYTES: Final = 64 << 20
-"""Free disk space required beyond the size of the copied data directory."""
 POLL_SECONDS: Final = 0.05
 STOP_SECONDS_MAX: Final = 30.0
 _LEFT_OUT: Final = OF_FILE_SYSTEMS | {LOCK, admin_token.FILE}
@@ -109,8 +108,11 @@ async def served_copy(
         closing(DiskThread("copy")) as disk,
     ):
         copy = Path(home)
-        with _keep_brokers_out(path):
+        lock = _keep_brokers_out(path)
+        try:
             await _copy_directory(path, copy, disk, say)
+        finally:
+            lock.release()
         try:
             original, me, logs, directory = await disk.run(partial(_take_over, path, copy))
         except (RaftLogDamaged, RaftLogFailed) as error:
@@ -135,21 +137,15 @@ def _contains_temp_dir(path: Path) -> bool:
     return Path(tempfile.gettempdir()).resolve().is_relative_to(path.resolve())
 
 
-@contextmanager
-def _keep_brokers_out(path: Path) -> Iterator[None]:
+def _keep_brokers_out(path: Path) -> Lock:
     """Lock the data directory so that no broker can start in it, without writing to it. Raises
     DirectoryInUse.
     """
-    if not (path / LOCK).exists():  # a broker that runs here has made the lock file
-        yield
-        return
-    with (path / LOCK).open("rb") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            holder = "a broker; stop it, or back its cluster up without --data-dir"
-            raise DirectoryInUse(path=str(path), holder=holder) from None
-        yield
+    try:
+        return ReadOnlyFiles().lock(path / LOCK)
+    except BlockingIOError:
+        holder = "a broker; stop it, or back its cluster up without --data-dir"
+        raise DirectoryInUse(path=str(path), holder=holder) from None
 
 
 async def _copy_directory(path: Path, copy: Path, disk: DiskThread, say: Callable[[str], None]) -> None:
@@ -195,6 +191,7 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDi
         closing(DataDirectory.open(files, copy, role=ROLE, new_id=uuid.uuid4().hex)) as directory,
         closing((store := Store.open(files, copy)).raft_log),
     ):
+        finish_import(files, directory)
         old = replayed(store)
         me = next(
             (key for key, its in old.brokers.items() if its.directory_id == directory.directory_id), None

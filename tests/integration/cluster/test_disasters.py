@@ -1,4 +1,4 @@
-"""Real brokers lose their disks, and an operator follows the runbook (rules 46 and 47)."""
+"""Real brokers lose their disks, and an operator follows the runbook (rules 46, 47 and 77)."""
 
 import asyncio
 import re
@@ -26,6 +26,17 @@ def started_with(cluster, broker, flags):
     usual, process._command = process._command, (*process._command, *flags)
     yield
     process._command = usual
+
+
+def runbook(replacements):
+    text = recipe("data-loss.md", "--alone")
+    for old, new in replacements.items():
+        text = text.replace(old, new)
+    return [shlex.split(line, comments=True) for line in text.splitlines()]
+
+
+def contents(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 async def logged(cluster, broker, text):
@@ -93,8 +104,9 @@ async def test_an_empty_directory_does_not_take_the_id_of_a_broker_that_runs(tmp
 
 
 async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
-    lines = recipe("data-loss.md", "--alone").splitlines()
-    dry_run, alone, *regrowing = (shlex.split(line, comments=True) for line in lines)
+    dry_run, alone, *regrowing = runbook(
+        {"--with /mnt/b4 /mnt/b5": "", "voter 4": "voter 2", "voter 5": "voter 3"}
+    )
     async with LocalCluster(brokers=3) as cluster:
         async with cluster.client(timeout=60.0) as client:
             await fill(client)
@@ -113,6 +125,7 @@ async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
         assert said.returncode == 0
         assert len(re.findall(r"scratch-\d will be empty", said.stderr)) == 2
         assert "orders-" not in said.stderr
+        assert re.findall(r"(?m)^broker (\d) has a replica of (\d)", said.stderr) == [("2", "1"), ("3", "1")]
         segment = next((home(cluster, 1) / "data" / "partitions").glob("orders-1-*/*.log"))
         segment.rename(home(cluster, 1) / "aside")
         damaged = next((home(cluster, 1) / "data" / "partitions").glob("orders-2-*/*.log"))
@@ -144,3 +157,41 @@ async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
                 await producer.send("orders", b"new")
             async with client.consumer("orders", group="readers", stop="end") as consumer:
                 assert [record.value async for record in consumer] == [b"new"]
+
+
+async def test_the_runbook_keeps_the_records_of_the_brokers_that_did_not_vote(tmp_path):
+    async with LocalCluster(brokers=5, voters=3) as cluster:
+        async with cluster.client(timeout=60.0) as client:
+            await fill(client, replicas=3)
+            async with client.consumer("orders", group="readers", stop="end") as consumer:
+                assert len([record async for record in consumer]) == len(VALUES)
+        old = [home(cluster, broker) / "data" for broker in (4, 5)]
+        dry_run, alone, *regrowing = runbook({"/mnt/b4": str(old[0]), "/mnt/b5": str(old[1])})
+        for broker in 1, 2, 3, 4:
+            cluster.kill(broker - 1)
+        shutil.copytree(old[1], tmp_path / "copy")  # a copy is not locked
+        rejected = await millpond([*alone[:-1], str(tmp_path / "copy")], home(cluster, 1))
+        assert (rejected.returncode, "broker 5 is running" in rejected.stderr) == (1, True)
+        cluster.kill(4)
+        linked = next((old[0] / "partitions").glob("orders-*"))
+        linked.symlink_to(linked.rename(tmp_path / "other-disk"))
+        before = [contents(directory) for directory in (*old, linked)]
+
+        twice = await millpond([*alone, str(old[0])], home(cluster, 1))
+        assert (twice.returncode, "was read already" in twice.stderr) == (1, True)
+        assert (await millpond(dry_run, home(cluster, 1))).returncode == 0
+        with started_with(cluster, 1, alone[alone.index("--alone") :]):
+            await cluster.aio.restart(0)
+        assert [contents(directory) for directory in (*old, linked)] == before
+        with pytest.raises(InternalError, match="has taken its cluster over"):
+            await cluster.aio.restart(3)
+        wipe(cluster, 4)
+        wipe(cluster, 5)
+        await cluster.aio.restart(3, 4)
+        for command in regrowing:
+            done = await millpond([*command, "-b", cluster.bootstrap])
+            assert done.returncode == 0, done.stderr
+        async with cluster.client(timeout=60.0) as client:
+            assert await values(client) == VALUES
+            async with client.consumer("orders", group="readers", stop="end") as consumer:
+                assert [record async for record in consumer] == []

@@ -119,6 +119,8 @@ class Voters:
         self._disbelieves_at: dict[int, float] = {}
         # The version that a broker's next process begins with.
         self._kept: dict[int, int] = {}
+        self.last_images: dict[int, MetadataImage] = {}
+        """What each broker had applied when its last process ended. A takeover finds that in the Raft log."""
         self._results: dict[int, CommandResult] = {}
         first = Envelope(
             random.randbytes(16), 1, 0, InitCluster(random.randbytes(16), founders, feature_level)
@@ -160,6 +162,16 @@ class Voters:
         self._kept = dict.fromkeys(self.ids, version)
         self._pending = []
 
+    def continue_from(self, image: MetadataImage) -> None:
+        """Become the new cluster of a takeover (rule 47). No broker may run."""
+        self.ids = list(image.voters)
+        self.term = max(self.term, image.controller_epoch) + 1
+        self.log = [Entry(image.version, self.term, b"")]
+        self.snapshots = {image.version: image}
+        self._kept = {}
+        self._pending = []
+        self.depose()
+
     def _append(self, data: bytes) -> Entry:
         # Entries that are no commands have indexes, too.
         index = self.last_index + (1 if self.random.random() < 0.9 else 2)
@@ -182,6 +194,7 @@ class Voters:
         if follower is None:
             return
         known = [entry.index for entry in self.log if entry.index <= follower.applied]
+        self.last_images[broker_id] = self.snapshots[known[-1]]
         back = self.random.choice((0, 0, 1, 3))
         if broker_id == self.leader:
             self.depose()

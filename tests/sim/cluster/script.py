@@ -19,7 +19,9 @@ SECONDS_MAX = 10_000.0
 """In virtual time."""
 
 
-def play(scenario: Callable[[World, Client], Awaitable[None]], brokers: int = 3, voters: int = 3) -> None:
+def play(
+    scenario: Callable[[World, Client], Awaitable[None]], brokers: int = 3, voters: int = 3, seed: int = 1
+) -> None:
     """Start the brokers, and run the scenario as a process that has a client."""
     ended: list[BaseException | None] = []
 
@@ -32,7 +34,7 @@ def play(scenario: Callable[[World, Client], Awaitable[None]], brokers: int = 3,
         else:
             ended.append(None)
 
-    with running(lambda loop: World(loop, 1, brokers, voters=voters)) as world, installed(world):
+    with running(lambda loop: World(loop, seed, brokers, voters=voters)) as world, installed(world):
         for host in world.hosts.values():
             host.start()
         assert world.run(30, lambda: world.is_whole() and world.image.feature_level == FEATURE_LEVEL)

@@ -33,7 +33,7 @@ from millpond_broker.core.metadata.commands import Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, ProposeOutcome
 from millpond_broker.metadata.command_codec import encode_snapshot
 from millpond_broker.metadata.log import CommittedEntry, MetadataLog, MetadataLogFailed, Watchers
-from millpond_broker.metadata.observer import Observer
+from millpond_broker.metadata.observer import SUPERSEDED, Observer
 from millpond_broker.metadata.observer_feed import is_voter_in, voter_addresses
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import format_joiner, is_formatted
@@ -63,10 +63,6 @@ DOUBT_SECONDS: Final = 5.0
 """How long a voter whose metadata are outdated also observes another voter."""
 REACH_SECONDS_MAX: Final = 2.0
 """How long the voters may take to answer a broker that will be added."""
-SUPERSEDED: Final = (
-    "another broker has taken its cluster over with --alone. If this directory has newer records, read them"
-    " with millpond backup --data-dir; then start this broker with an empty one"
-)
 
 
 class VoterLog(MetadataLog, Protocol):

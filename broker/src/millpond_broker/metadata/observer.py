@@ -17,6 +17,7 @@ from typing import Final
 
 from millpond.wire.errors import NotADataDirectory, UnsupportedFormat
 from millpond_broker.core.backoff import Backoff
+from millpond_broker.core.cluster.takeover import supersedes
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
 from millpond_broker.metadata.command_codec import decode, decode_snapshot
 from millpond_broker.metadata.observer_feed import PROGRESS_SECONDS, voter_addresses
@@ -56,6 +57,11 @@ REFUSED_SECONDS_MAX: Final = 3.0
 """How long a broker without metadata goes on asking voters after one has refused its identity."""
 LOG_SECONDS: Final = 10.0
 """How often the log repeats which voters do not answer, unless that changes."""
+SUPERSEDED: Final = (
+    "another broker has taken its cluster over with --alone. To rejoin, move this directory away and start"
+    " this broker with an empty one. Keep the old one if the takeover has not imported it with --with, since"
+    " it may have records that the cluster lacks; millpond backup --data-dir reads those of a voter"
+)
 
 
 class Observer:
@@ -251,6 +257,8 @@ class Observer:
         """Refuse the metadata of another cluster. Following them would delete all partitions here."""
         if self._cluster_id is None:
             self._cluster_id = image.cluster_id
+        if image.cluster_id and self._cluster_id and supersedes(image.cluster_id, self._cluster_id):
+            raise self._directory_error(SUPERSEDED)
         if image.cluster_id != self._cluster_id:
             theirs = "none" if image.cluster_id is None else image.cluster_id.hex()
             ours = "none" if self._cluster_id is None else self._cluster_id.hex()

@@ -46,6 +46,7 @@ After a crash, damage or loss:
     salvage             reads the intact batches of damaged segments
     segment_repair      rewrites a damaged segment
     set_aside           saves records that a replica has to remove
+    importing           replaces a log by a copy from another data directory
 
 The data directory:
 
@@ -57,6 +58,7 @@ The data directory:
 Files:
 
     files               the file layer
+    overlay             a file layer that keeps all changes in memory
     freeing             frees the space of removed files in small steps
     document            a small checksummed file that is replaced as a whole
     line_file           a checksummed file that grows by lines

@@ -8,6 +8,7 @@
 <directory>/partitions/     one directory for each partition log
 <directory>/appends-<n>     the journal (`journal`)
 <directory>/journal-ends    document: how far the journal's files were synced (`journal_ends`)
+<directory>/import          document: a log that is being replaced by an imported one (`importing`)
 
 A broker opens its directory in `broker`, and an embedded queue in `millpond.embedded._store`.
 """

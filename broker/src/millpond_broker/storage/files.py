@@ -424,12 +424,29 @@ class OsFiles:
         return status.f_bavail * status.f_frsize
 
     def lock(self, path: Path) -> Lock:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            os.close(descriptor)
-            if error.errno in (errno.EWOULDBLOCK, errno.EAGAIN):
-                raise BlockingIOError(error.errno, "locked", str(path)) from None
-            raise
-        return OsLock(descriptor)
+        return _locked(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644), fcntl.LOCK_EX, path)
+
+
+class ReadOnlyFiles(OsFiles):
+    """Opens and locks files without write access, for the directory of a stopped broker."""
+
+    def open(self, path: Path, *, create: bool = False) -> File:
+        assert not create, "nothing is written"
+        return OsFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+
+    def lock(self, path: Path) -> Lock:
+        """Keep brokers out, but not other readers. Without the file, no broker runs in the directory."""
+        if not path.exists():
+            return OsLock(-1)
+        return _locked(os.open(path, os.O_RDONLY | os.O_CLOEXEC), fcntl.LOCK_SH, path)
+
+
+def _locked(descriptor: int, mode: int, path: Path) -> Lock:
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    except OSError as error:
+        os.close(descriptor)
+        if error.errno in (errno.EWOULDBLOCK, errno.EAGAIN):
+            raise BlockingIOError(error.errno, "locked", str(path)) from None
+        raise
+    return OsLock(descriptor)

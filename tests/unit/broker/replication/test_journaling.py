@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_broker.cluster.takeover import logs_in, losses_of
+from millpond_broker.cluster.survivors import logs_in, losses_of
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, DeleteTopic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication import group_sync

@@ -267,6 +267,7 @@ def test_the_version_is_that_of_the_package(capsys: pytest.CaptureFixture[str]) 
         ("topic reassign t --partition 0 --replicas 1,b", "'1,b' is not a list of broker ids"),
         ("topic reassign t --partition 0 --replicas 1,9999999999", "--replicas"),
         ("cluster elect-leaders --unclean", "need --topic"),
+        ("broker --alone data-4", "data-4"),
         ("cluster drain", "BROKER"),
         ("cluster forget", "BROKER"),
         ("topic create t --config a", "'a' is not of the form KEY=VALUE"),

@@ -11,6 +11,7 @@ balancer, room    automatic balancing, and the reports of free space that it use
 internal_topics   the topics of coordinators
 companions        priority topics and dead-letter topics
 takeover          the metadata of a broker that goes on alone
+surviving_logs    which log a partition continues with after that
 health_problems, early_warnings, rollout
                   what a broker reports about its health and readiness
 """

@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from millpond_broker.core.cluster.internal_topics import shown_name
+from millpond_broker.core.cluster.surviving_logs import Choice
 from millpond_broker.core.metadata.commands import ID_BYTES, POWER_LOSS_LEVEL, Voter
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, frozen
 
@@ -22,6 +23,10 @@ one, and its epochs must be newer than any that clients or its own logs have see
 """
 IDS_SKIPPED: Final = 1 << 32
 """How many producer ids a takeover skips, since the lost brokers may have handed them out."""
+ANY_PARTITION: Final = (b"", 0)
+
+Choices = Mapping[tuple[bytes, int], Choice]
+"""The log with which each partition continues, by its topic id and number (rule 77)."""
 
 
 class Gap(NamedTuple):
@@ -29,8 +34,8 @@ class Gap(NamedTuple):
 
     partition: str
     reason: str
-    place: tuple[bytes, int] = (b"", 0)
-    """The partition's topic id and number; no id if it may be any partition."""
+    place: tuple[bytes, int] = ANY_PARTITION
+    """The partition's topic id and number."""
 
 
 def successor_id(cluster_id: bytes, random_id: bytes) -> bytes:
@@ -63,15 +68,24 @@ def _has_all_records(partition: PartitionImage, broker_id: int) -> bool:
     return broker_id in (*partition.isr, *partition.elr) and not partition.is_offline
 
 
-def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int) -> MetadataImage:
-    """Return the image of a new cluster with the same topics and rights, which has only this broker."""
+def taken_over(
+    image: MetadataImage, voter: Voter, random_id: bytes, index: int, choices: Choices | None = None
+) -> MetadataImage:
+    """Return the image of a new cluster with the same topics and permissions, which has only this broker.
+    Without `choices`, every partition continues with this broker's own log.
+    """
     assert image.cluster_id is not None, "there was a cluster"
     me = voter.broker_id
 
-    def alone(old: PartitionImage) -> PartitionImage:
-        leader_epoch = old.leader_epoch + EPOCHS_SKIPPED
+    def alone(topic_id: bytes, number: int, old: PartitionImage) -> PartitionImage:
+        latest_epoch = old.leader_epoch
+        has_all_records = _has_all_records(old, me)
+        if choices is not None:
+            _, gap, latest_epoch = choices[topic_id, number]
+            has_all_records = gap is None and latest_epoch == old.leader_epoch  # else the ISR is outdated
+        leader_epoch = latest_epoch + EPOCHS_SKIPPED
         first_epoch = leader_epoch + 1  # that of the election after this broker has registered
-        recovering_epoch = None if _has_all_records(old, me) else first_epoch
+        recovering_epoch = None if has_all_records else first_epoch
         unverified_epoch = first_epoch if image.feature_level >= POWER_LOSS_LEVEL else None
         return PartitionImage(
             leader=None,
@@ -85,10 +99,10 @@ def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int)
             unverified_epoch=unverified_epoch,
         )
 
-    topics = {
-        key: replace(topic, replicas=1, min_insync=1, partitions=tuple(map(alone, topic.partitions)))
-        for key, topic in image.topics.items()
-    }
+    topics = {}
+    for key, topic in image.topics.items():
+        partitions = tuple(alone(key, number, state) for number, state in enumerate(topic.partitions))
+        topics[key] = replace(topic, replicas=1, min_insync=1, partitions=partitions)
     brokers = {
         key: replace(broker, state=BrokerState.FENCED, since=index, is_leaving=False, regains_vote=False)
         for key, broker in image.brokers.items()

@@ -27,10 +27,24 @@ from millpond.wire._loading import loading
     "--alone", is_flag=True, help="Recover as a single broker, after the other voters are permanently lost."
 )
 @click.option(
+    "--with",
+    "survivors",
+    metavar="DIR...",
+    multiple=True,
+    help="With --alone: import records from the data directories of other stopped brokers.",
+)
+@click.argument("more_survivors", metavar="", nargs=-1)
+@click.option(
     "--lose-records", is_flag=True, help="With --alone: continue even if records are known to be missing."
 )
 @click.option("--dry-run", is_flag=True, help="With --alone: only report what may be missing.")
-def command(config: Path | None, log_level: str | None, **flags: bool) -> int:
+def command(
+    config: Path | None,
+    log_level: str | None,
+    survivors: tuple[str, ...],
+    more_survivors: tuple[str, ...],
+    **flags: bool,
+) -> int:
     """Run one broker in the foreground, until Ctrl-C or SIGTERM stops it cleanly.
 
     When the broker is ready, it prints its addresses to standard output as one line of JSON. Logs go to
@@ -38,7 +52,7 @@ def command(config: Path | None, log_level: str | None, **flags: bool) -> int:
 
     Examples:
       millpond broker --config broker.toml
-      millpond broker --config broker.toml --alone --dry-run
+      millpond broker --config broker.toml --alone --with /mnt/b4/data /mnt/b5/data --dry-run
       MILLPOND_BROKER__ID=1 MILLPOND_BROKER__DATA_DIR=data millpond broker
 
     broker.toml:
@@ -47,10 +61,13 @@ def command(config: Path | None, log_level: str | None, **flags: bool) -> int:
       data_dir = "data"
       listen = "127.0.0.1:7070"
     """
+    if more_survivors and not survivors:  # a Click option takes one value, so the others are arguments
+        raise click.UsageError(f"Got unexpected extra argument ({more_survivors[0]})")
     with loading():
         from millpond_broker.app import main  # noqa: PLC0415 - the server, for this command only
 
     words = ["--" + name.replace("_", "-") for name, is_set in flags.items() if is_set]
+    words += [f"--with={path}" for path in (*survivors, *more_survivors)]
     if log_level is not None:
         words += ["--log-level", log_level]
     return main(words if config is None else ["--config", str(config), *words])
