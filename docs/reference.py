@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -319,13 +320,24 @@ HIDDEN: Final = frozenset({"as_dict", "connection"})
 ARGUMENT: Final = re.compile(r"([a-z_]+(?:, [a-z_]+)*): (.+)")
 """How docstrings begin what they say of an argument."""
 NAMED: Final = re.compile(r"(?<!\[)`(?:millpond\.)?([A-Z]\w+(?:\.\w+)?)`")
+SECTION: Final = re.compile(r"^(Args|Returns|Raises):\n((?:    .*\n?)+)", re.MULTILINE)
+"""A section of a Google-style docstring."""
+
+
+def section_as_markdown(section: re.Match[str]) -> str:
+    """Return a section as a list, or as a sentence if it describes the result."""
+    title, body = section[1], textwrap.dedent(section[2])
+    if title == "Returns":
+        return f"Returns: {body}"
+    entries = re.sub(r"^([\w.*, ]+): ", r"- `\1`: ", body.replace("\n    ", " "), flags=re.MULTILINE)
+    return f"{title}:\n\n{entries}"
 
 
 def prose(text: str) -> Iterator[str]:
     """Yield the lines of a docstring as Markdown: arguments as a list, and examples as code."""
     is_code = is_list = False
     is_first = True
-    for line in [*text.split("\n"), ""]:
+    for line in [*SECTION.sub(section_as_markdown, text).split("\n"), ""]:
         argument = ARGUMENT.fullmatch(line) if is_first or is_list else None
         is_first = not line
         if is_code and line and not line.startswith("    "):
