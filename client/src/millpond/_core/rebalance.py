@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
+from zlib import crc32
 
+from millpond._core.cluster_view import TopicView
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
+from millpond.wire.spread import Spread, with_leader
 
 INTERNAL_REPLICAS_MIN: Final = 3
 """The controller adds replicas to an internal topic that has fewer, which would undo a planned move."""
@@ -44,29 +46,44 @@ def is_left(catch_up_rate: str) -> bool:
     return int(catch_up_rate) > 0 and int(catch_up_rate) % 2 == 1
 
 
-def plan(
-    partitions: Mapping[TopicPartition, Sequence[int]], racks: Mapping[int, str], replicas: int | None = None
-) -> list[Move]:
-    """Return the moves after which the brokers in `racks` hold equally many replicas, and are preferred as
-    leaders of equally many partitions. Other brokers hold none. Few replicas are moved, and those of a
-    partition are on as many racks as possible.
+def min_insync_after(topic: TopicView, replicas: int | None) -> int:
+    """Return a topic's `min_insync` after a change to `replicas`: a majority, if the number is new."""
+    if replicas is None or replicas == topic.replicas or is_reserved_name(topic.name):
+        return topic.min_insync
+    return replicas // 2 + 1
 
-    `replicas` is the replication factor for all partitions, and None keeps each partition's own. Internal
-    topics get at least `INTERNAL_REPLICAS_MIN`. No partition gets more replicas than there are brokers.
+
+def plan(
+    partitions: Mapping[TopicPartition, Sequence[int]],
+    racks: Mapping[int, str],
+    replicas: int | None = None,
+    *,
+    only: Collection[str] | None = None,
+) -> list[Move]:
+    """Return the moves that spread replicas, and then preferred leaders, over the brokers in `racks`.
+
+    The goals are, in this order: a partition's replicas are on as many racks as possible, each topic is
+    spread evenly, and the totals are even. Other brokers hold no replicas afterwards.
+
+    Args:
+        partitions: The replicas of each partition, the preferred leader first.
+        racks: The rack of each broker that may hold replicas.
+        replicas: The new replication factor. None keeps each partition's own. Internal topics get at least
+            `INTERNAL_REPLICAS_MIN`, and no partition gets more replicas than there are brokers.
+        only: The topics that may move, by default all. The others count toward the totals.
     """
+    keys = sorted(key for key in partitions if only is None or key.topic in only)
+    topics = list(dict.fromkeys(key.topic for key in keys))
     placement = _Placement(partitions, racks)
-    for key, before in partitions.items():
-        wanted = replicas or len(before)
+    for key in keys:
+        wanted = replicas or len(partitions[key])
         if is_reserved_name(key.topic):
             wanted = max(wanted, INTERNAL_REPLICAS_MIN)
         placement.set_replica_count(key, min(wanted, len(racks)))
-    placement.even_out_replicas()
-    placement.even_out_leaders()
-    return [
-        Move(*key, tuple(partitions[key]), tuple(members))
-        for key, members in sorted(placement.members.items())
-        if members != [*partitions[key]]
-    ]
+    placement.even_out_replicas(topics)
+    placement.even_out_leaders(topics)
+    moves = (Move(*key, tuple(partitions[key]), tuple(placement.members[key])) for key in keys)
+    return [move for move in moves if move.after != move.before]
 
 
 class _Placement:
@@ -75,89 +92,67 @@ class _Placement:
     """
 
     def __init__(self, partitions: Mapping[TopicPartition, Sequence[int]], racks: Mapping[int, str]) -> None:
-        self.members = {key: [one for one in its if one in racks] for key, its in partitions.items()}
+        self.members = {key: [one for one in its if one in racks] for key, its in sorted(partitions.items())}
         self._racks = racks
-        self._held: dict[int, dict[TopicPartition, None]] = {broker: {} for broker in sorted(racks)}
-        # A broker gives its replicas away in this order, which takes from each topic in proportion to its
-        # size. In the order of names, new brokers would get the idle internal topics, and none of the busy
-        # ones.
-        sizes = Counter(key.topic for key in partitions)
-        for key in sorted(partitions, key=lambda key: (key.partition + 0.5) / sizes[key.topic]):
-            for broker in self.members[key]:
-                self._held[broker][key] = None
-
-    def _replica_count(self, broker: int) -> int:
-        return len(self._held[broker])
+        self._rack_count = len({*racks.values()})
+        self._replicas = Spread(racks, self._takers_of_replica)
+        self._before = partitions
+        self._moves_existing = False
+        """Whether replicas that already exist may move, and not only those that the plan adds."""
+        # Each broker offers its replicas in a different order. Otherwise all new brokers would get the same
+        # partitions, and could not replace each other later.
+        replicas = ((key, broker) for key, members in self.members.items() for broker in members)
+        for key, broker in sorted(replicas, key=lambda it: crc32(b"%d" % hash((it[0].partition, it[1])))):
+            self._replicas.add(key, broker)
 
     def set_replica_count(self, key: TopicPartition, replicas: int) -> None:
         """Give a partition this many replicas, on as many racks as possible."""
         members = self.members[key]
-        while len(members) > replicas:
-            gone = max(members[1:], key=lambda broker: (self._replica_count(broker), broker))
-            members.remove(gone)
-            del self._held[gone][key]
-        while len(members) < replicas:
-            used = Counter(self._racks[broker] for broker in members)
-            new = min(
-                (broker for broker in self._held if broker not in members),
-                key=lambda broker: (used[self._racks[broker]], self._replica_count(broker), broker),
-            )
+
+        def crowding(broker: int) -> tuple[int, bool, tuple[int, int, int]]:
+            in_same_rack = sum(self._racks[member] == self._racks[broker] for member in members)
+            is_follower = members[:1] != [broker]
+            return in_same_rack, is_follower, self._replicas.load(key.topic, broker)
+
+        def lacks_racks() -> bool:
+            return len({self._racks[member] for member in members}) < min(replicas, self._rack_count)
+
+        while len(members) < replicas or lacks_racks():
+            new = min((broker for broker in self._racks if broker not in members), key=crowding)
             members.append(new)
-            self._held[new][key] = None
-        while self._rack_count(members) < min(replicas, self._rack_count(self._held)):
-            used = Counter(self._racks[broker] for broker in members)
-            crowded = [broker for broker in members if used[self._racks[broker]] > 1]
-            self._replace(
-                key,
-                max(crowded, key=lambda broker: (self._replica_count(broker), broker)),
-                min(
-                    (broker for broker in self._held if not used[self._racks[broker]]),
-                    key=lambda broker: (self._replica_count(broker), broker),
-                ),
-            )
+            self._replicas.add(key, new)
+        while len(members) > replicas:
+            old = max(members, key=crowding)
+            members.remove(old)
+            self._replicas.remove(key, old)
 
-    def _replace(self, key: TopicPartition, old: int, new: int) -> None:
-        self.members[key][self.members[key].index(old)] = new
-        del self._held[old][key]
-        self._held[new][key] = None
+    def _takers_of_replica(self, key: TopicPartition, holder: int) -> Iterable[int]:
+        """Return the brokers to which a replica can move without leaving its partition on fewer racks."""
+        if not self._moves_existing and holder in self._before[key]:
+            return ()
+        members = self.members[key]
+        other_racks = {self._racks[member] for member in members if member != holder}
+        shares_rack = self._racks[holder] in other_racks
+        return [
+            broker
+            for broker, rack in self._racks.items()
+            if broker not in members and (shares_rack or rack not in other_racks)
+        ]
 
-    def even_out_replicas(self) -> None:
-        """Move replicas until no broker holds two more than another broker that could take one of them."""
-        while self._move_one_replica():
-            pass
+    def even_out_replicas(self, topics: Sequence[str]) -> None:
+        """Move replicas of these topics: first the planned ones, which costs no additional copy."""
+        for moves_existing in False, True:
+            self._moves_existing = moves_existing
+            for chain in self._replicas.even_out(topics):
+                for key, old, new in chain:
+                    self.members[key][self.members[key].index(old)] = new
 
-    def _move_one_replica(self) -> bool:
-        order = sorted(self._held, key=lambda broker: (self._replica_count(broker), broker))
-        for full in reversed(order):
-            for spare in order:
-                if self._replica_count(full) - self._replica_count(spare) < 2:
-                    break
-                for key in self._held[full]:
-                    members = self.members[key]
-                    after = [spare if broker == full else broker for broker in members]
-                    if spare not in members and self._rack_count(after) >= self._rack_count(members):
-                        self._replace(key, full, spare)
-                        return True
-        return False
-
-    def _rack_count(self, members: Iterable[int]) -> int:
-        return len({self._racks[broker] for broker in members})
-
-    def even_out_leaders(self) -> None:
-        """Reorder replicas until no partition's preferred leader leads two more partitions than another of
-        its replicas.
-        """
-        led = Counter(members[0] for members in self.members.values() if members)
-        is_moving = True
-        while is_moving:
-            is_moving = False
-            for members in self.members.values():
-                if not members:
-                    continue
-                least = min(members, key=lambda broker: (led[broker], broker))
-                if led[members[0]] - led[least] >= 2:
-                    at = members.index(least)
-                    led[members[0]] -= 1
-                    led[least] += 1
-                    members[0], members[at] = members[at], members[0]
-                    is_moving = True
+    def even_out_leaders(self, topics: Iterable[str]) -> None:
+        """Reorder the replicas of these topics, which copies nothing."""
+        leaders = Spread(self._racks, lambda key, _leader: self.members[key][1:])
+        for key, members in self.members.items():
+            if members:
+                leaders.add(key, members[0])
+        for chain in leaders.even_out(topics):
+            for key, _old, new in chain:
+                self.members[key] = with_leader(self.members[key], new)

@@ -14,8 +14,11 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
+from millpond.wire.record import TopicPartition
+from millpond.wire.spread import Spread, with_leader
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import BrokerSession
@@ -39,7 +42,7 @@ IDLE_PASS_MS: Final = 5000
 PASS_MS_MIN: Final = 200
 """The time between two passes after a topic has changed."""
 REORDERED_MAX: Final = 100
-"""How many partitions get another preferred leader in one step."""
+"""How many leaderships are passed on in one step. A few take a chain of several partitions."""
 CHOICES_MAX: Final = 8
 """How many brokers of each rack are tried for a replica."""
 BALANCED: Final = "balanced"
@@ -151,6 +154,10 @@ class _Part(NamedTuple):
     state: PartitionImage
 
     @property
+    def key(self) -> TopicPartition:
+        return TopicPartition(self.topic.name, self.number)
+
+    @property
     def refuses_writes(self) -> bool:
         return self.topic.refuses_writes(self.state)
 
@@ -160,10 +167,10 @@ class _Part(NamedTuple):
 
 class _Pass:
     """One pass over all partitions. Its goals are, in this order: replacing missing replicas, the most urgent
-    first; spreading replicas over racks; equal numbers of replicas; and equal numbers of preferred leaders.
+    first; spreading replicas over racks; equal numbers of replicas; and equal numbers of preferred leaders,
+    within each topic and then in total.
 
-    The counts of replicas, leaders and space include the moves in progress, and those that the pass has
-    chosen.
+    The counts of replicas and space include the moves in progress, and those that the pass has chosen.
     """
 
     def __init__(self, image: MetadataImage, rooms: Mapping[int, Room]) -> None:
@@ -182,8 +189,6 @@ class _Pass:
         self._parts = sorted(parts, key=lambda part: part.number)
         self._held = Counter(member for part in self._parts for member in part.state.target)
         """By broker, the number of its replicas."""
-        self._led = Counter(part.state.replicas[0] for part in self._parts)
-        """By broker, the number of partitions that prefer it as leader."""
         self._moves: dict[tuple[bytes, int], Reassignment] = {}
         """The reassignments that this pass has chosen, by topic id and partition number."""
         self._obstacle = ""
@@ -314,16 +319,22 @@ class _Pass:
                     yield old, new
 
     def _even_out_leaders(self, parts: Sequence[_Part]) -> None:
-        """Reorder replicas where another one is preferred by at least two partitions fewer. Nothing is
-        copied.
-        """
-        for part in parts:
-            target = list(part.state.replicas)
-            able = (broker for broker in target if broker in self._spare)
-            least_led = min(able, key=self._led.__getitem__, default=target[0])
-            if self._led[target[0]] - self._led[least_led] >= 2 and len(self._moves) < REORDERED_MAX:
-                target.remove(least_led)
-                self._move(part, [least_led, *target])
+        """Reorder the replicas of these partitions to spread the preferred leaders. Nothing is copied."""
+        movable = {part.key: part for part in parts}
+
+        def takers(key: TopicPartition, leader: int) -> list[int]:
+            replicas = movable[key].state.replicas if key in movable else ()
+            return [broker for broker in replicas if broker != leader and broker in self._spare]
+
+        leaders = Spread({*self._spare, *(part.state.replicas[0] for part in self._parts)}, takers)
+        for part in self._parts:
+            leaders.add(part.key, part.state.replicas[0])
+        chains = leaders.even_out(dict.fromkeys(key.topic for key in movable))
+        chosen = {key: new for chain in islice(chains, REORDERED_MAX) for key, _old, new in chain}
+        for key, leader in chosen.items():
+            replicas = movable[key].state.replicas
+            if leader != replicas[0]:
+                self._move(movable[key], with_leader(replicas, leader))
 
     def _may_move(self, part: _Part) -> bool:
         """Whether another move may begin, and this pass has not chosen one for the partition yet."""
@@ -373,8 +384,6 @@ class _Pass:
             self._spare[broker] -= self._size_of(part)
         self._held.subtract(state.target)
         self._held.update(target)
-        self._led[state.replicas[0]] -= 1
-        self._led[target[0]] += 1
         if added:
             if not state.adding:
                 self._count_move(part)

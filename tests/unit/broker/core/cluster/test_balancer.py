@@ -95,6 +95,23 @@ def test_it_ends_with_equal_shares_on_as_many_racks_as_possible(seed):
     assert {each.replicas[0] for each in bench.topic.partitions} == bench.held().keys()
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_it_spreads_the_leaders_of_each_topic_without_copying(seed):
+    random = Random(seed)
+    bench = Bench("aaa", *[(1, 2, 3)] * random.randint(1, 200))
+    for name in "uvwxy":
+        bench.cluster.must(topic(name, *[tuple(random.sample((1, 2, 3), 3))] * random.randint(1, 14)))
+    for _ in range(5):
+        status = bench.step()
+    assert status == "balanced"
+    topics = bench.cluster.image.topics.values()
+    everything = [each for it in topics for each in it.partitions]
+    assert not any(each.adding or each.removing for each in everything)
+    for partitions in (*(it.partitions for it in topics), everything):
+        led = [sum(each.replicas[0] == broker for each in partitions) for broker in (1, 2, 3)]
+        assert max(led) - min(led) <= 1
+
+
 def test_a_broker_gets_only_what_leaves_it_a_fifth_of_its_space():
     bench = Bench("aa", *[(1,)] * 8)
     sizes = tuple(LogSize(bench.topic.topic_id, number, 3 << 30) for number in range(8))
