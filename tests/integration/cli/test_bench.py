@@ -7,6 +7,8 @@ import signal
 
 import pytest
 
+from millpond.cli import main
+from millpond.cli.load import SteadyLoad
 from tests.support.cli import DEADLINE_SECONDS, Cli
 
 COMMON = [
@@ -80,3 +82,17 @@ def test_a_load_is_judged(cli: Cli) -> None:
     assert "p99 is" in result["verdict"]
     assert "not handled" not in result["verdict"]
     assert "bench-" not in cli.text("topic", "ls")
+
+
+@pytest.mark.parametrize("keys", [0, 7])
+def test_a_load_has_as_many_keys_as_asked(keys: int, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    handle, handled = SteadyLoad._handle, set()
+
+    async def noting(self, message) -> None:
+        handled.add(message.key)
+        await handle(self, message)
+
+    monkeypatch.setattr(SteadyLoad, "_handle", noting)
+    main(["bench", "load", "--seconds", "1", "--rate", "20", "--keys", str(keys), "-b", cli.bootstrap])
+    assert None in handled, "the warm-up has no keys"
+    assert len(handled) == keys + 1

@@ -61,9 +61,11 @@ class Measured:
 class SteadyLoad:
     """Sends a number of messages at a steady rate to a work queue of its own, and handles them."""
 
-    def __init__(self, messages: int, rate: float, size: int) -> None:
+    def __init__(self, messages: int, rate: float, size: int, keys: int = 0) -> None:
         self._messages = messages
         self._rate = rate
+        self._keys = keys
+        """How many distinct keys the messages have, or 0 for no keys."""
         self._filling = bytes(size - STAMP_BYTES)
         self._acked_ns: list[int] = []
         self._handled_ns: dict[int, int] = {}
@@ -114,8 +116,9 @@ class SteadyLoad:
                 early_s = number / self._rate - (time.perf_counter_ns() - self._began) / 1e9
                 if early_s > 0:
                     await asyncio.sleep(early_s)
+                key = b"key-%d" % (number % self._keys) if self._keys else None
                 sent_at = time.perf_counter_ns()
-                sent.put_nowait((sent_at, await topic.enqueue(self._stamped_value(sent_at))))
+                sent.put_nowait((sent_at, await topic.enqueue(self._stamped_value(sent_at), key=key)))
             return (time.perf_counter_ns() - self._began) / 1e9
 
     async def _await_acks(self, sent: asyncio.Queue[tuple[int, Any]]) -> None:

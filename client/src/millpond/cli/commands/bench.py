@@ -208,6 +208,12 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
 )
 @click.option("--size", type=click.IntRange(min=8), default=200, show_default=True, help="Size in bytes.")
 @click.option(
+    "--keys",
+    type=click.IntRange(min=0),
+    default=0,
+    help="Number of distinct keys, used in turn. Keyed messages form smaller batches.  [default: no keys]",
+)
+@click.option(
     "--p99-ms",
     type=click.FloatRange(min=0, min_open=True),
     default=250,
@@ -215,7 +221,7 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
     help="Maximum allowed p99 latency for handling a message.",
 )
 @common
-def load(common: CommonOptions, *, rate: float, seconds: float, size: int, p99_ms: float) -> None:
+def load(common: CommonOptions, *, rate: float, seconds: float, size: int, keys: int, p99_ms: float) -> None:
     """Run a load test: send and process messages at a steady rate.
 
     The test uses a dedicated work queue, which is deleted afterward. The exit status is 1 if a message is
@@ -224,8 +230,9 @@ def load(common: CommonOptions, *, rate: float, seconds: float, size: int, p99_m
     Examples:
       millpond bench load
       millpond bench load --rate 2000 --seconds 60 --p99-ms 100
+      millpond bench load --rate 1000 --keys 10000
     """
-    steady = SteadyLoad(round(rate * seconds), rate, size)
+    steady = SteadyLoad(round(rate * seconds), rate, size, keys)
     measured = with_client(common, steady.run)
     result = {"bench": "load", **measured.as_dict(), "verdict": measured.verdict(rate, p99_ms)}
     _print_result(common, result)
