@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -115,9 +116,14 @@ mv {CERTIFICATE}.new {CERTIFICATE}
 """
 
 
+def voters_setting(layout: Layout, voters: Sequence[Machine]) -> str:
+    """Return the line of `broker.toml` that lists these machines as the voters."""
+    addresses = [f"{each.id}@{each.address(layout.port + PEERS)}" for each in voters]
+    return f"voters = {json.dumps(addresses)}"
+
+
 def _settings(layout: Layout, machine: Machine) -> str:
     port = layout.port
-    voters = [f"{each.id}@{each.address(port + PEERS)}" for each in layout.machines[: layout.voters]]
     rack = ""
     if layout.brokers_per_machine > 1:
         rack = f'rack = "{machine.rack}"  # keeps the replicas of a partition on different machines\n'
@@ -135,7 +141,7 @@ direct_port = {port + DIRECT}
 peer_listen = "0.0.0.0:{port + PEERS}"
 peer_advertise = "{machine.address(port + PEERS)}"
 direct_port = {port + DIRECT_PEERS}
-voters = {json.dumps(voters)}
+{voters_setting(layout, layout.machines[: layout.voters])}
 secret_file = "/etc/millpond/secret"
 
 [tls]

@@ -87,6 +87,36 @@ def test_a_name_that_was_added_to_a_certificate_stays_in_it() -> None:
     assert "queue.example" in names.get_values_for_type(x509.DNSName)
 
 
+@pytest.mark.parametrize(
+    ("first", "added", "steps", "bootstrap"),
+    [
+        ("b1", "b2", ["rebalance"], "b1:7070,b2:7070"),
+        ("b1", "b2 b3", ["add-voter 2", "add-voter 3", "rebalance --replicas 3"], "b1:7070,b2:7070,b3:7070"),
+        (
+            "b1 b2",
+            "b3 b4",
+            ["add-voter 2", "add-voter 3", "rebalance --replicas 3"],
+            "b1:7070,b2:7070,b3:7070",
+        ),
+        ("b1 b2 b3", "b4 b5", ["rebalance"], "b1:7070,b2:7070,b3:7070"),
+    ],
+)
+def test_adding_machines_prints_every_step(first, added, steps, bootstrap, capsys) -> None:
+    assert init(first) == 0
+    capsys.readouterr()
+    assert init(f"--add {added}") == 0
+    printed = capsys.readouterr().out
+    commands = re.findall(r"^  millpond cluster ([^&\n]*)$", printed, re.MULTILINE)
+    assert commands == [f"wait --brokers {len(f'{first} {added}'.split())}", *steps, "status"]
+    assert bootstrap in printed
+    gains_voters = "add-voter 2" in steps
+    assert ('voters = ["1@b1:7071", "2@b2:7071", "3@b3:7071"]' in printed) == gains_voters
+    for line in re.findall(r"^  millpond init (.*)$", printed, re.MULTILINE):
+        assert init(line) == 0
+    assert f"MILLPOND_BOOTSTRAP={bootstrap}\n" in (CLUSTER / "admin/env").read_text()
+    assert bootstrap in (CLUSTER / "b1/millpond-gateway.service").read_text()
+
+
 def test_an_added_machine_gets_the_next_id_and_the_same_voters() -> None:
     assert init("b1 b2 b3 --port 8000") == 0
     before = files()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 from click.core import ParameterSource
 
-from millpond._local.machine_files import BROKERS_PER_MACHINE_MAX, GATEWAY, Layout, Machine
+from millpond._local.machine_files import BROKERS_PER_MACHINE_MAX, GATEWAY, Layout, Machine, voters_setting
 from millpond.cli.app import Command
 from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, print_table, say
 from millpond.cli.texts import PORT_MAX
@@ -247,11 +248,40 @@ def _print_next_steps(
     print("\nThen, as the administrator:")
     print(f"  . {shlex.quote(str(directory / 'admin' / 'env'))}")
     print(f"  millpond cluster wait --brokers {layout.brokers_per_machine * len(layout.machines)}")
-    print(f"  millpond cluster {'rebalance' if add else 'status'}")
     if add:
+        _print_growth_steps(directory, layout, len(written))
         return
+    print("  millpond cluster status")
     print(f"\nThe console will be at https://{layout.machines[0].address(layout.port + GATEWAY)}")
     print(f"Have your browser trust {directory / 'admin' / 'ca-browser.crt'}, and not ca.crt.")
     print(f"Keep {directory / 'admin'} safe, and off the brokers: it has the authority's key.")
     if layout.voters == 1:
         print("With fewer than three machines, the cluster stops whenever the first one does.")
+
+
+def _print_growth_steps(directory: Path, layout: Layout, added_count: int) -> None:
+    """Print what remains to do once the added machines run."""
+    before = replace(layout, machines=layout.machines[:-added_count])
+    first_three = layout.machines[:_MACHINES_FOR_REPLICAS]
+    has_three = len(first_three) == _MACHINES_FOR_REPLICAS
+    if has_three and len(before.machines) < _MACHINES_FOR_REPLICAS:
+        for machine in first_three[layout.voters :]:
+            print(f"  millpond cluster add-voter {machine.id}")
+        print(f"  millpond cluster rebalance --replicas {_MACHINES_FOR_REPLICAS}")
+    else:
+        print("  millpond cluster rebalance")
+    print("  millpond cluster status")
+    if not has_three:
+        print("\nTwo machines do not survive the failure of either. Add a third for that.")
+    elif layout.voters == 1:
+        print("\nThen set this in /etc/millpond/broker.toml on every machine. It applies at the next start:")
+        print(f"  {voters_setting(layout, first_three)}")
+    if layout.bootstrap == before.bootstrap:
+        print(f"\nClients can keep their bootstrap list, {layout.bootstrap}.")
+        return
+    print("\nGive all clients the new bootstrap list, so that they can start while a machine is down:")
+    print(f"  MILLPOND_BOOTSTRAP={layout.bootstrap}")
+    print("Write it into admin/env and the gateways' units, and install those:")
+    print(f"  millpond init --upgrade --directory {shlex.quote(str(directory))}")
+    for machine in before.machines:
+        print(f"  millpond cluster wait && {_copy_and_install(directory, machine, ' --restart')}")
