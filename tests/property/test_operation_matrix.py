@@ -177,6 +177,12 @@ async def change_replicas(client):
     return await topics_where(client, lambda it: len(it.partitions[0].replicas) == 2)
 
 
+@row("set_replicas", TOPICS, brokers=3)
+async def change_replicas_of_topic(client):
+    await client.admin.set_replicas("jobs", 2)
+    return await topics_where(client, lambda it: len(it.partitions[0].replicas) == it.replicas == 2)
+
+
 @row("trim_topic", {"normal ready", "normal waiting"})
 async def trim(client):
     return await removed_by(client, client.admin.trim_topic("jobs", before="end"))

@@ -19,6 +19,7 @@ from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.queue_settings import QUEUE_SETTINGS
+from millpond._core.tolerance import FaultTolerance, fault_tolerance
 from millpond._jobs.status import JobInfo, View
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
@@ -101,6 +102,7 @@ __all__ = [
     "DelegatedTransaction",
     "DelegatedTransactions",
     "EpochQuestion",
+    "FaultTolerance",
     "GroupDelegate",
     "GroupOffset",
     "Headers",
@@ -138,6 +140,7 @@ __all__ = [
     "epoch_ends",
     "expiring",
     "family",
+    "fault_tolerance",
     "find_topic",
     "group_delegate",
     "is_hole",

@@ -64,6 +64,26 @@ def test_a_broker_that_is_down_needs_attention(console):
         page.close()
 
 
+def test_the_overview_says_how_many_brokers_can_fail_and_what_raises_that(console):
+    with LocalCluster(3, voters=1) as cluster, running(cluster.bootstrap) as gateway:
+        gateway.ok("POST", "/v1/topics", {"name": "orders", "partitions": 3, "replicas": 1})
+        gateway.ok("POST", "/v1/topics", {"name": "clicks", "config": {"flush": "interval"}})
+        page = console.open("/", gateway=gateway)
+        tolerance = page.get_by_role("region", name="Fault tolerance")
+        expect(tolerance.locator("b")).to_have_text(["0 brokers", "0"])
+        advice = tolerance.locator(".notice code").all_inner_texts()
+        console.check("overview-one-copy")
+        cli = Cli(cluster.bootstrap)
+        for command in " && ".join(advice).partition(",")[0].split(" && "):
+            cli.run(*command.split()[1:])
+        expect(tolerance.locator("b")).to_have_text(["1 broker", "2"])
+        expect(tolerance.locator(".notice")).to_have_count(0)
+        tolerance.locator("summary").click()
+        expect(tolerance.locator("details")).to_contain_text("clicks")
+        console.check("overview-three-copies")
+        page.close()
+
+
 def test_every_view_says_that_a_cluster_is_a_standby_until_it_is_promoted(console):
     with LocalCluster() as source, LocalCluster() as standby, running(standby.bootstrap) as gateway:
         cli = Cli(standby.bootstrap)

@@ -63,6 +63,11 @@ def test_a_paused_broker_shows_as_fenced_and_lagging_and_a_lost_controller_as_st
         gateway.ok("POST", "/v1/topics/orders/messages", {"value": "v", "partition": 1 - number})
         block_until(lambda: lags() == {1: (True, 0), 2: (True, 0)})
 
+        tolerance = state()["tolerance"]
+        assert (tolerance["writes"], tolerance["records"], tolerance["fragile_topics"]) == (0, 0, ["single"])
+        weak = {it["kind"]: it["topics"] for it in tolerance["weaknesses"]}
+        assert weak == {"one_replica": ["single"], "low_min_insync": ["orders"]}
+
         cluster.pause(1)
         found = block_until(lambda: (it := state())["current"] and it["offline"] and it)
         assert (found["controller"], found["under_replicated"], found["offline"]) == (1, 2, 1)

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Final
 
 _UNITS: Final = (("second", 1, 60), ("minute", 60, 60), ("hour", 3600, 24), ("day", 86_400, math.inf))
 """Each unit's name, its length in seconds, and the count from which the next unit is used."""
+LISTED_MAX: Final = 20
+"""How many names a sentence lists."""
 
 
 def counted(count: int, noun: str) -> str:
     """Return a count with its noun, such as `1,200 jobs`."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def listed(names: Sequence[str]) -> str:
+    """Return the first names, and how many more there are."""
+    more = f", and {len(names) - LISTED_MAX:,} more" if len(names) > LISTED_MAX else ""
+    return ", ".join(names[:LISTED_MAX]) + more
 
 
 def duration(seconds: float) -> str:

@@ -46,7 +46,7 @@ def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
         _create(plan, name, topic, numbers)
         return
     if numbers.get("replicas", there.replicas) != there.replicas:
-        advice = "`millpond cluster rebalance --replicas N` changes that, but for all topics"
+        advice = f"change that with `millpond topic alter {name} --replicas {numbers['replicas']}`"
         raise InvalidConfig(key="replicas", reason=f"the topic has {there.replicas}; {advice}")
     if numbers.get("partitions", math.inf) < len(there.partitions):
         reason = f"the topic has {len(there.partitions)}, and cannot get fewer"

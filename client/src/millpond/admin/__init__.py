@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
 from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
+from millpond._core.tolerance import FaultTolerance, fault_tolerance
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -175,6 +176,11 @@ class ClusterStatus:
     """The cluster's feature level, which rises after an upgrade. None if the broker is too old to say."""
     feature_level_held_by: tuple[int, ...] = ()
     """Ids of the responding brokers that have `MILLPOND_HOLD_FEATURE_LEVEL` set."""
+    tolerance: FaultTolerance | None = None
+    """How many more brokers can fail without stopping `writes`, and without losing `records`. It also has
+    `spare_voters`, the `fragile_topics` that one failure stops, and `weaknesses`, each with a `kind`,
+    `topics`, `message` and `advice`. None if the status is not current, or was requested without topics.
+    """
 
 
 _GROWTH_LEVEL = 11
@@ -295,7 +301,7 @@ class Admin(
         a partition. Raises UnknownTopic, InvalidConfig, and InvalidRequest for fewer partitions than the
         topic has, or for more while an ordered queue has unsettled messages. The change also applies to the
         topic's companion topics, such as its priority topics. Every running broker has the change when this
-        returns.
+        returns. To change the replication factor, use `set_replicas`.
         """
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
@@ -513,6 +519,9 @@ class Admin(
         if not found.current:
             seen = dict.fromkeys(found.silent, "unreachable") | dict.fromkeys(found.not_ready, "not_ready")
             brokers = [replace(broker, state=seen.get(broker.id, broker.state)) for broker in brokers]
+        tolerance = None
+        if found.current and topics and not brief:
+            tolerance = fault_tolerance(found.brokers, found.topics, {*found.silent, *found.not_ready})
         return ClusterStatus(
             brokers=tuple(brokers),
             topics=tuple(map(_topic_description, found.topics)),
@@ -525,6 +534,7 @@ class Admin(
             troubles=found.troubles,
             feature_level=found.feature_level,
             feature_level_held_by=found.feature_level_held_by,
+            tolerance=tolerance,
         )
 
     async def list_offsets(

@@ -1,7 +1,8 @@
 """The methods of `client.admin` that move replicas when a cluster grows, shrinks, or loses a broker.
 
-`rebalance` runs in the client: it plans the moves, starts a few reassignments at a time, and watches the
-metadata until they are done. `balance` only configures the controller, which then does such work by itself.
+`rebalance` and `set_replicas` run in the client: they plan the moves, start a few reassignments at a time,
+and watch the metadata until those are done. `balance` only configures the controller, which then does such
+work by itself.
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.rebalance import Move, is_left, limit, plan
+from millpond._core.queue_topics import owner_of
+from millpond._core.rebalance import Move, is_left, limit, min_insync_after, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -38,6 +40,8 @@ POLL_SECONDS: Final = 1.0
 """The interval between two checks of the new replicas' progress."""
 STUCK_SECONDS: Final = 60.0
 """After this long without progress, a rebalance is reported as stuck."""
+MOVES_AT_ONCE: Final = 10
+"""How many partitions move concurrently by default."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,12 +119,14 @@ class RebalanceAdmin:
         without: Sequence[int] = (),
         replicas: int | None = None,
         throttle: int | None = None,
-        at_once: int = 10,
+        at_once: int = MOVES_AT_ONCE,
         dry_run: bool = False,
         on_progress: Callable[[RebalanceProgress], None] | None = None,
         timeout: Duration = math.inf,
     ) -> list[Move]:
-        """Spread the replicas of all partitions evenly over the running brokers, and return the moves.
+        """Spread replicas and preferred leaders evenly over the running brokers, and return the moves.
+
+        Each topic is spread by itself, and the totals are even too. A second call moves nothing.
 
         The brokers in `without` lose all their replicas, so they can be stopped for good afterwards. They
         stay marked as leaving until the next rebalance, and new topics get no replicas there. With
@@ -135,43 +141,107 @@ class RebalanceAdmin:
         `without`, if a move is cancelled in the meantime, or at the end if some partitions could not be moved
         because only brokers that are not running have them.
         """
-        if at_once < 1:
-            raise InvalidConfig(key="at_once", reason=f"must be at least 1, not {at_once}")
-        if throttle is not None and throttle < at_once:
-            raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
+        _check_pace(throttle, at_once)
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
         topics = {topic.name: topic for topic in await calls.describe(self._connection, (), deadline)}
         view = self._connection.view
-        racks = {
-            broker.id: broker.rack
-            for broker in view.brokers.values()
-            if broker.state == "running" and broker.id not in without
-        }
-        if not racks or (replicas or 0) > len(racks):
-            raise InvalidRequest(
-                reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} would be left"
-            )
+        racks = _racks_of_running(view, without, replicas)
         _check_replica_brokers_running(topics, {*racks, *without})
         moves = _plan_moves(topics, racks, replicas)
         if not dry_run:
             await self._set_leaving({*without} & view.brokers.keys())
             lost = _partitions_without_source(topics, {*without} - _running_broker_ids(view))
             moves = [move for move in moves if (move.topic, move.partition) not in lost]
-            # A rebalance that was killed may have left its throttle behind.
-            await self._set_throttle(topics, None)
-            moved = {name: topics[name] for name in {move.topic: None for move in moves if move.is_copy}}
-            try:
-                if throttle is not None:
-                    await self._set_throttle(moved, throttle // at_once)
-                await self._run_moves(moves, at_once, on_progress, deadline)
-            finally:
-                if throttle is not None:
-                    await self._set_throttle(self._connection.view.topics, None)
+            await self._run_throttled(
+                topics, moves, deadline, throttle=throttle, at_once=at_once, on_progress=on_progress
+            )
             if replicas is not None:
-                await self._set_replicas(topics, replicas)
+                await self._store_replicas(topics, replicas)
             _raise_for_unmovable(lost)
         return moves
+
+    async def set_replicas(
+        self,
+        name: str,
+        replicas: int,
+        *,
+        min_insync: int | None = None,
+        throttle: int | None = None,
+        dry_run: bool = False,
+        on_progress: Callable[[RebalanceProgress], None] | None = None,
+        timeout: Duration = math.inf,
+    ) -> list[Move]:
+        """Change the replication factor of one topic, including its priority and dead-letter topics.
+
+        It spreads the topic evenly, and waits until new replicas are in sync. Producers and consumers are not
+        interrupted. If the call is interrupted, repeat it to finish.
+
+        Args:
+            name: The topic.
+            replicas: The new number of replicas of each partition.
+            min_insync: The new `min_insync`. If the replication factor changes, it defaults to a majority.
+                A topic rejects writes during any broker's restart unless it is lower than `replicas`.
+            throttle: The maximum copy rate, in bytes per second.
+            dry_run: Only return the moves.
+            on_progress: Called about once per second.
+            timeout: Seconds to wait. Moves that have started continue after a timeout.
+
+        Returns:
+            The moves.
+
+        Raises:
+            UnknownTopic: The topic does not exist.
+            InvalidConfig: A number is out of range.
+            InvalidRequest: The topic is internal, too few brokers are running, a broker with one of its
+                replicas is not running, or a move was cancelled.
+            OperationTimeout: The moves did not finish in time.
+        """
+        if replicas < 1:
+            raise InvalidConfig(key="replicas", reason=f"must be at least 1, not {replicas}")
+        if min_insync is not None and not 1 <= min_insync <= replicas:
+            raise InvalidConfig(key="min_insync", reason=f"must be from 1 to {replicas}, not {min_insync}")
+        if is_reserved_name(name):
+            raise InvalidRequest(reason=f"{name} is internal; only brokers change it")
+        _check_pace(throttle, MOVES_AT_ONCE)
+        deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
+        topics = {topic.name: topic for topic in await calls.describe(self._connection, (), deadline)}
+        changed = _with_companions(name, topics)
+        view = self._connection.view
+        racks = _racks_of_running(view, [it.id for it in view.brokers.values() if it.leaving], replicas)
+        _check_replica_brokers_running(changed, _running_broker_ids(view))
+        moves = _plan_moves(topics, racks, replicas, only=changed)
+        if not dry_run:
+            await self._run_throttled(
+                changed, moves, deadline, throttle=throttle, at_once=MOVES_AT_ONCE, on_progress=on_progress
+            )
+            await self._store_replicas(changed, replicas, min_insync)
+        return moves
+
+    async def _run_throttled(
+        self,
+        topics: Mapping[str, TopicView],
+        moves: Sequence[Move],
+        deadline: Deadline,
+        *,
+        throttle: int | None,
+        at_once: int,
+        on_progress: Callable[[RebalanceProgress], None] | None,
+    ) -> None:
+        """Run moves of these topics under a throttle, and remove the throttle afterwards."""
+        await self._set_throttle(topics, None)  # a call that was killed may have left its throttle behind
+        moved = {move.topic: topics[move.topic] for move in moves if move.is_copy}
+        try:
+            if throttle is not None:
+                await self._set_throttle(moved, throttle // at_once)
+            await self._run_moves(moves, at_once, on_progress, deadline)
+        finally:
+            if throttle is not None:
+                current = self._connection.view.topics
+                owners = {owner_of(name, current) for name in moved}  # companions inherit the throttle
+                throttled = {name: it for name, it in current.items() if owner_of(name, current) in owners}
+                await self._set_throttle(throttled, None)
 
     async def _set_leaving(self, brokers: set[int]) -> None:
         """Mark exactly these brokers as leaving. A cluster with older brokers does not support that, and is
@@ -309,10 +379,13 @@ class RebalanceAdmin:
                 there += max(0, answer.replica_ends.get(broker, 0) - answer.log_start)
         return there / wanted if wanted else 1.0
 
-    async def _set_replicas(self, topics: Mapping[str, TopicView], replicas: int) -> None:
-        """Set each topic's replication factor for new partitions, and its `min_insync` to a majority."""
+    async def _store_replicas(
+        self, topics: Mapping[str, TopicView], replicas: int, min_insync: int | None = None
+    ) -> None:
+        """Set each topic's replication factor for new partitions, and its `min_insync`."""
         for name, topic in topics.items():
-            if is_reserved_name(name) or topic.replicas == replicas:
+            wanted_min_insync = min_insync or min_insync_after(topic, replicas)
+            if is_reserved_name(name) or (topic.replicas, topic.min_insync) == (replicas, wanted_min_insync):
                 continue
             with suppress(UnknownTopic):
                 await calls.alter_topic(
@@ -322,7 +395,7 @@ class RebalanceAdmin:
                     partitions=None,
                     config={},
                     unset=(),
-                    min_insync=replicas // 2 + 1,
+                    min_insync=wanted_min_insync,
                     replicas=replicas,
                 )
 
@@ -345,6 +418,35 @@ class RebalanceAdmin:
                 await calls.reassign(self._connection, topic.name, before, deadline)
                 cancelled += [TopicPartition(topic.name, partition) for partition in before]
         return cancelled
+
+
+def _check_pace(throttle: int | None, at_once: int) -> None:
+    if at_once < 1:
+        raise InvalidConfig(key="at_once", reason=f"must be at least 1, not {at_once}")
+    if throttle is not None and throttle < at_once:
+        raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
+
+
+def _racks_of_running(view: ClusterView, without: Collection[int], replicas: int | None) -> dict[int, str]:
+    """Return the rack of each broker that can take replicas. Raises InvalidRequest if they are too few."""
+    racks = {broker: view.brokers[broker].rack for broker in sorted(_running_broker_ids(view) - {*without})}
+    if len(racks) < (replicas or 1):
+        raise InvalidRequest(
+            reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} would be left"
+        )
+    return racks
+
+
+def _with_companions(name: str, topics: Mapping[str, TopicView]) -> dict[str, TopicView]:
+    """Return a topic and the companions that inherit its settings. Raises UnknownTopic."""
+    if name not in topics:
+        raise UnknownTopic(topic=name)
+    owner = owner_of(name, topics)
+    return {
+        each: topic
+        for each, topic in topics.items()
+        if f"{each}.".startswith(f"{name}.") and owner_of(each, topics) == owner
+    }
 
 
 def _check_replica_brokers_running(topics: Mapping[str, TopicView], expected: set[int]) -> None:
@@ -395,7 +497,10 @@ def _raise_for_unmovable(lost: Mapping[TopicPartition, bool]) -> None:
 
 
 def _plan_moves(
-    topics: Mapping[str, TopicView], racks: Mapping[int, str], replicas: int | None
+    topics: Mapping[str, TopicView],
+    racks: Mapping[int, str],
+    replicas: int | None,
+    only: Collection[str] | None = None,
 ) -> list[Move]:
     """Plan the moves. A partition that is already moving is planned from its target replicas."""
     partitions = {
@@ -403,4 +508,4 @@ def _plan_moves(
         for name, topic in topics.items()
         for each in topic.partitions
     }
-    return plan(partitions, racks, replicas)
+    return plan(partitions, racks, replicas, only=only)

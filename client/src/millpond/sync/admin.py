@@ -45,6 +45,7 @@ class Admin:
     reassign = _as_blocking(asyncio_admin.Admin.reassign)
     balance = _as_blocking(asyncio_admin.Admin.balance)
     rebalance = _as_blocking(asyncio_admin.Admin.rebalance)
+    set_replicas = _as_blocking(asyncio_admin.Admin.set_replicas)
     cancel_moves = _as_blocking(asyncio_admin.Admin.cancel_moves)
     elect_leaders = _as_blocking(asyncio_admin.Admin.elect_leaders)
     drain = _as_blocking(asyncio_admin.Admin.drain)

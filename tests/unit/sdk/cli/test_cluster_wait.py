@@ -26,7 +26,9 @@ def test_it_waits_for_racks_only_if_asked(
 ) -> None:
     first = SimpleNamespace(id=1, state="running", rack="machine-1")
     second = SimpleNamespace(id=2, state="running", rack="")
-    monkeypatch.setattr(cluster, "with_client", lambda *_: SimpleNamespace(brokers=[first, second]))
+    monkeypatch.setattr(
+        cluster, "with_client", lambda *_: SimpleNamespace(brokers=[first, second], tolerance=None)
+    )
     monkeypatch.setattr(cluster, "problems_of", lambda _: [])
     command = ["cluster", "wait", "--up-to", "0"]
     assert (main(command), main([*command, "--racks"])) == (0, 1)

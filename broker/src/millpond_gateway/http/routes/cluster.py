@@ -12,10 +12,13 @@ import msgspec
 from millpond import TopicPartition
 from millpond.admin.load import ClusterLoad
 from millpond.gateways import (
+    ClusterView,
+    FaultTolerance,
     OffsetAnswer,
     PartitionView,
     Question,
     ask_offsets,
+    fault_tolerance,
     is_reserved_name,
     latest_view,
 )
@@ -55,6 +58,10 @@ class ClusterState(msgspec.Struct, kw_only=True):
     under_replicated: int
     offline: int
     degraded_topics: Annotated[list[str], msgspec.Meta(description="Up to ten, with offline ones first.")]
+    tolerance: Annotated[
+        FaultTolerance | None,
+        msgspec.Meta(description="Null unless `current`. Its lists name up to ten topics."),
+    ]
 
 
 class PartitionListing(Listing, kw_only=True, forbid_unknown_fields=True):
@@ -129,7 +136,8 @@ def _is_degraded(partition: PartitionView) -> bool:
 async def describe_state(gateway: Gateway, _call: HttpCall) -> ClusterState:
     """Return the brokers' states, the controller, and the numbers of under-replicated and offline partitions.
 
-    It counts the topics that the caller may see, including internal ones.
+    `tolerance` says how many more brokers can fail. All numbers count the topics that the caller may see,
+    including internal ones.
     """
     view, is_current = await latest_view(await gateway.cluster.client(), BROKER_SECONDS)
     partitions = [each for topic in view.topics.values() for each in topic.partitions]
@@ -154,7 +162,17 @@ async def describe_state(gateway: Gateway, _call: HttpCall) -> ClusterState:
         under_replicated=len(degraded) - leaders[None],
         offline=leaders[None],
         degraded_topics=list(dict.fromkeys(name for _, _, name in degraded))[:TOPICS_MAX],
+        tolerance=_tolerance_of(view) if is_current else None,
     )
+
+
+def _tolerance_of(view: ClusterView) -> FaultTolerance:
+    found = fault_tolerance(view.brokers.values(), view.topics.values())
+    weaknesses = tuple(
+        replace(it, topics=it.topics[:TOPICS_MAX], advice=it.advice.replace("{b}", ""))
+        for it in found.weaknesses
+    )
+    return replace(found, fragile_topics=found.fragile_topics[:TOPICS_MAX], weaknesses=weaknesses)
 
 
 def _partition_state(partition: PartitionView, log: OffsetAnswer | None) -> PartitionState:

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -30,6 +31,7 @@ from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import move_bar
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, with_client
 from millpond.cli.standby_text import status_lines
+from millpond.cli.tolerance import tolerance_as_json, tolerance_text, warn_of_fewer_replicas, warn_of_restart
 from millpond.cli.values import Seconds, seconds_of
 from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout
 
@@ -138,10 +140,15 @@ def status(common: CommonOptions) -> None:
     writes in the last minute, tasks and queues that keep failing, lagging groups and queues, overloaded
     brokers, and any cluster role, such as standby. None of these makes the cluster unhealthy.
 
+    `can fail` is how many more brokers can fail without stopping writes, and without losing records. It
+    follows from the running voters and the in-sync replicas. Settings that weaken it are listed with the
+    commands that change them. A cluster can be healthy and still survive no failure.
+
     Examples:
       millpond cluster status
       test "$(millpond cluster status -o json | jq .healthy)" = true
       millpond cluster status -o json | jq .failing_tasks
+      millpond cluster status -o json | jq .tolerance.writes
     """
     from millpond import mirror  # noqa: PLC0415 - help needs none of it
 
@@ -188,6 +195,7 @@ def status(common: CommonOptions) -> None:
                 **facts,
                 "feature_level": found.feature_level,
                 "feature_level_held_by": list(found.feature_level_held_by),
+                "tolerance": tolerance_as_json(found.tolerance),
                 **lists,
                 "failing_tasks": list(map(failing_as_dict, failing)),
                 **readers.as_json(figures),
@@ -197,6 +205,7 @@ def status(common: CommonOptions) -> None:
     for name, value in {"healthy": "yes" if healthy else "no", **facts}.items():
         print(f"{name.replace('_', ' ') + ':':<20}{'-' if value is None else value}")
     print(f"{'feature level:':<20}{_feature_level_text(found)}")
+    print(f"{'can fail:':<20}{tolerance_text(found.tolerance)}")
     if failing:
         print(f"{'failing tasks:':<20}{len(failing)}")
     if role is not None and role.role != "primary":
@@ -207,6 +216,8 @@ def status(common: CommonOptions) -> None:
     print_table("ID ADDRESS STATE ANSWERS CONTROLLER LEADS REPLICAS".split(), _broker_rows(found, topics))
     for problem in (*problems, *refusals):
         print(f"\n{problem.line}\n    {here(problem.do)}")
+    for weakness in found.tolerance.weaknesses if found.tolerance else ():
+        print(f"\n{weakness.message}\n    {here(weakness.advice)}")
     for task in failing:
         says, do = failing_in_words(task)
         print(f"\n{says}\n    {here(do)}")
@@ -236,11 +247,12 @@ def status(common: CommonOptions) -> None:
 )
 @common
 def wait(common: CommonOptions, brokers_min: int, seconds_max: float, *, racks: bool) -> None:
-    """Wait until the cluster is healthy and it is safe to restart the next broker.
+    """Wait until the cluster is healthy, for example before restarting the next broker.
 
     As in `cluster status`, healthy means that the brokers are running and all replicas are in sync. The
     command keeps waiting if no broker responds, and reports what it is waiting for on standard error. The
-    exit status is 1 on timeout.
+    exit status is 1 on timeout. If a restart would make topics reject writes, the command names them on
+    standard error, and still exits with status 0.
 
     Examples:
       millpond cluster wait
@@ -261,7 +273,9 @@ def wait(common: CommonOptions, brokers_min: int, seconds_max: float, *, racks: 
 
 
 def _why_wait(common: CommonOptions, deadline: float, brokers_min: int, *, racks: bool) -> str | None:
-    """Return the cluster's worst problem, or None if it is healthy and has all that was asked for."""
+    """Return the cluster's worst problem, or None if it is healthy and has all that was asked for. In that
+    case, it also warns of the topics that a restart would stop.
+    """
 
     def timeout() -> float:
         seconds_left = max(deadline - time.monotonic(), POLL_TIMEOUT_SECONDS_MIN)
@@ -283,6 +297,7 @@ def _why_wait(common: CommonOptions, deadline: float, brokers_min: int, *, racks
     without_rack = [broker.id for broker in found.brokers if not broker.rack]
     if racks and without_rack:
         return f"broker {without_rack[0]} has no rack"
+    warn_of_restart(found.tolerance)
     return None
 
 
@@ -481,11 +496,11 @@ def rebalance(
     dry_run: bool,
     cancel: bool,
 ) -> None:
-    """Distribute all partition replicas across the running brokers.
+    """Spread each topic's replicas and leaders evenly across the running brokers.
 
     Run this after adding brokers, or with --without before decommissioning one. Prints the moves. Producers
     and consumers keep running. If the command is interrupted, moves in progress continue; rerun it to finish
-    the rest.
+    the rest. Before removing replicas, it names the topics that will then reject writes if a broker fails.
 
     Examples:
       millpond cluster rebalance --dry-run
@@ -499,15 +514,13 @@ def rebalance(
     rate = None if throttle is None else round(throttle * (1 << 20))
 
     async def work(client: Client) -> list[Move]:
+        run = partial(
+            client.admin.rebalance, without=without, replicas=replicas, throttle=rate, at_once=at_once
+        )
+        if without or replicas:
+            warn_of_fewer_replicas(await run(dry_run=True), client.connection.view.topics, replicas)
         with move_bar() as bar:
-            return await client.admin.rebalance(
-                without=without,
-                replicas=replicas,
-                throttle=rate,
-                at_once=at_once,
-                dry_run=dry_run,
-                on_progress=bar.show,
-            )
+            return await run(dry_run=dry_run, on_progress=bar.show)
 
     moves = with_client(common, work)
     if common.as_objects:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
 from millpond._core.mistaken_times import is_future
+from millpond._core.rebalance import Move
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
+from millpond.cli.progress import move_bar
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.cli.tolerance import warn_of_fewer_replicas
 from millpond.cli.values import TIMES, position, settings_of
 from millpond.wire.names import BROKER_ID_MAX, is_reserved_name
 
@@ -219,6 +223,17 @@ def delete(common: CommonOptions, name: str) -> None:
     type=_NUMBER,
     help="Number of replicas that must store a record before it is acknowledged.",
 )
+@click.option(
+    "--replicas",
+    type=_NUMBER,
+    help="New replication factor. By default, min-insync becomes a majority of it.",
+)
+@click.option(
+    "--throttle",
+    type=click.FloatRange(0, 1e6, min_open=True),
+    metavar="MIB",
+    help="With --replicas: copy rate limit, in MiB per second.",
+)
 @common
 def alter(
     common: CommonOptions,
@@ -228,27 +243,49 @@ def alter(
     config: tuple[str, ...],
     unset: tuple[str, ...],
     min_insync: int | None,
+    replicas: int | None,
+    throttle: float | None,
 ) -> None:
-    """Change settings for the topic NAME, or add partitions.
+    """Change the settings or replication factor of the topic NAME, or add partitions.
 
     Adding partitions changes which partition a key maps to, so new records for a key may be read before older
-    ones.
+    ones. With --replicas, the command waits until the new replicas are in sync, while producers and consumers
+    keep running. If it is interrupted, rerun it to finish.
 
     Examples:
       millpond topic alter orders --config retention_ms=3600000
       millpond topic alter orders --partitions 12 --unset retention_ms
       millpond topic alter orders --min-insync 1
+      millpond topic alter orders --replicas 3 --throttle 20
     """
     settings = settings_of(config)
     if both := settings.keys() & set(unset):
         raise click.UsageError(f"{min(both)!r} cannot be both set and unset")
-    if partitions is None and min_insync is None and not settings and not unset:
-        raise click.UsageError("nothing to change: use --partitions, --min-insync, --config or --unset")
+    changes_settings = partitions is not None or bool(settings or unset)
+    if not changes_settings and min_insync is None and replicas is None:
+        raise click.UsageError(
+            "nothing to change: use --partitions, --replicas, --min-insync, --config or --unset"
+        )
+    if throttle is not None and replicas is None:
+        raise click.UsageError("--throttle is only for --replicas")
+    rate = None if throttle is None else round(throttle * (1 << 20))
 
     async def work(client: Client) -> TopicDescription:
-        return await client.admin.alter_topic(
-            name, partitions=partitions, config=settings, unset=unset, min_insync=min_insync
+        alter_topic = partial(
+            client.admin.alter_topic, name, partitions=partitions, config=settings, unset=unset
         )
+        if replicas is None:
+            return await alter_topic(min_insync=min_insync)
+        set_replicas = partial(
+            client.admin.set_replicas, name, replicas, min_insync=min_insync, throttle=rate
+        )
+        planned = await set_replicas(dry_run=True)  # rejects bad numbers before anything changes
+        if changes_settings:
+            await alter_topic()
+        warn_of_fewer_replicas(planned, client.connection.view.topics, replicas, min_insync)
+        with move_bar() as bar:
+            await set_replicas(on_progress=bar.show)
+        return await client.admin.describe_topic(name)
 
     topic = with_client(common, work)
     if common.as_objects:
@@ -294,6 +331,11 @@ def reassign(
     """
 
     async def work(client: Client) -> TopicDescription:
+        topic = await client.connection.topic(name, client.connection.deadline(None))
+        moves = [
+            Move(name, partition, it.target, replicas) for it in topic.partitions if it.partition == partition
+        ]
+        warn_of_fewer_replicas(moves, {name: topic})
         await client.admin.reassign(name, {partition: replicas}, wait=wait)
         return await client.admin.describe_topic(name)
 

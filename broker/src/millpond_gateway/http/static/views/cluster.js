@@ -41,11 +41,29 @@ function Broker({ broker: { id, state, leaders, replicas, in_sync }, isControlle
     </section>`;
 }
 
+// These are usually left over from a smaller cluster. The other weaknesses are choices, so they are folded.
+const isLeftOver = ({ kind }) => kind === "too_few_voters" || kind === "one_replica";
+const weaknessText = ({ message, advice }) => html`${message[0].toUpperCase()}${message.slice(1)}.<br /><code>${advice}</code>`;
+
+function Tolerance({ tolerance: { writes, records, weaknesses } }) {
+  const choices = weaknesses.filter((weakness) => !isLeftOver(weakness));
+  return html`
+    <section class="tolerance" aria-label="Fault tolerance">
+      <p>
+        <b class=${writes ? "" : "warn"}>${writes} ${writes === 1 ? "broker" : "brokers"}</b> can fail without stopping writes,
+        and <b class=${records ? "" : "warn"}>${records}</b> without losing records.
+      </p>
+      ${weaknesses.filter(isLeftOver).map((weakness) => html`<${Notice} tone="warn">${weaknessText(weakness)}<//>`)}
+      ${choices.length > 0 && html`
+        <details><summary>Topic settings that weaken this</summary>${choices.map((weakness) => html`<p>${weaknessText(weakness)}</p>`)}</details>`}
+    </section>`;
+}
+
 // `result` is that of /v1/cluster/state.
 export function Cluster({ result }) {
   const { loadOf, silent } = useBrokerLoad();
   return html`
-    <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics }) => {
+    <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics, tolerance }) => {
       const running = brokers.filter((broker) => broker.state === "running").length;
       const links = degraded_topics.map((name, at) => html`${at > 0 && ", "}<a href=${href(["topics", name], { tab: "partitions" })}>${name}</a>`);
       return html`
@@ -57,6 +75,7 @@ export function Cluster({ result }) {
           { label: "Under-replicated", value: count(under_replicated), tone: under_replicated ? "warn" : "" },
           { label: "Offline", value: count(offline), tone: offline ? "bad" : "" },
         ]} />
+        ${tolerance && !result.error && html`<${Tolerance} tolerance=${tolerance} />`}
         <div class="brokers">
           ${brokers.map((broker) => html`
             <${Broker} key=${broker.id} broker=${broker} isController=${broker.id === controller} isCurrent=${current && !result.error}
