@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import millpond.sync
+from millpond import embedded
 from millpond._local.ports import free_ports
 from millpond.errors import Forbidden, MillpondError
 from millpond.testing import LocalCluster
@@ -202,7 +203,7 @@ def test_a_cluster_gets_voters_loses_a_broker_and_balances_itself(start) -> None
     assert "broker_joined" in operator.follow(recipe("monitoring.md", "cluster events"))
     assert "BATCHES/S" in operator.follow(recipe("monitoring.md", "cluster clients"))
 
-    operator.follow(recipe("scaling.md", "add-voter 4"))
+    operator.follow(recipe("scaling.md", "add-voter 5"))
     assert [broker.voter for broker in admin.brokers()] == [True] * 5
 
     *while_it_runs, forget = recipe("scaling.md", "--without 2").splitlines()
@@ -224,6 +225,46 @@ def test_a_cluster_gets_voters_loses_a_broker_and_balances_itself(start) -> None
     assert not admin.balance().on
     operator.follow(recipe("scaling.md", "balance on"))
     assert admin.balance().on
+
+
+def test_a_voter_is_replaced_by_a_broker_at_another_address(start) -> None:
+    operator = start(brokers=4, voters=3)
+    operator.topic("orders", b"first")
+    operator.follow(recipe("scaling.md", "--without 3"))
+    operator.cluster.stop(2)
+    assert operator.client.admin.status().tolerance.writes == 1
+    operator.cluster.kill(0)
+    block_until(lambda: operator.client.admin.status(brief=True).brokers[0].state == "fenced")
+    operator.send("orders", b"second")
+    assert operator.values("orders") == [b"first", b"second"]
+
+
+def test_the_replication_factor_of_one_topic_and_then_of_all_is_raised(start) -> None:
+    operator = start(brokers=3)
+    admin = operator.client.admin
+    for name in "clicks", "orders":
+        admin.create_topic(name, partitions=1, replicas=1)
+    for command, counts in zip(
+        recipe("scaling.md", "topic alter").splitlines(), ([1, 3], [3, 3]), strict=True
+    ):
+        operator.follow(command)
+        assert [len(topic.partitions[0].isr) for topic in admin.list_topics()] == counts
+
+
+def test_the_unfinished_messages_of_an_embedded_queue_move_to_a_cluster(start, tmp_path: Path) -> None:
+    operator = start()
+    operator.topic("mail")
+    with embedded.open(tmp_path / "mail") as queue:
+        queue.produce(b"ada", b"done")
+        with queue.worker("mailer") as worker:
+            worker.poll(timeout=WAIT_SECONDS)[0].ack().result()
+        queue.produce(b"ada", b"plain", headers={"tenant": b"acme"})
+        queue.produce(None, b"urgent", priority="high")
+    for _ in range(2):
+        run(operator.cluster, tmp_path, ExitStack(), ("python", recipe("scaling.md", "embedded.open"), None))
+    with operator.client.consumer("mail", stop="end") as consumer:
+        moved = sorted((record.value, record.key, record.headers.get("tenant")) for record in consumer)
+    assert moved == [(b"plain", b"ada", b"acme"), (b"urgent", None, None)]
 
 
 def test_failed_jobs_are_found_and_retried_and_their_data_kept_shorter(start, tmp_path: Path) -> None:
