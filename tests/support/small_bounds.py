@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from millpond._core.worker import prefetcher
 from millpond._transport.backup import restoring
+from millpond_broker.core.cluster import log_reports, planner
 from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
 from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
@@ -18,8 +19,15 @@ from millpond_broker.core.replication.rounds import Rounds, Step
 from millpond_broker.core.schedules import changes
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_leases
-from millpond_broker.replication import group_sync, replica_manager
-from millpond_broker.storage import journal
+from millpond_broker.replication import (
+    active_replicas,
+    group_sync,
+    isr_requests,
+    log_tasks,
+    replica_manager,
+    upkeep,
+)
+from millpond_broker.storage import journal, shared_sync
 
 SMALL_BOUNDS = (
     (available_records, "OPEN_MAX", 40),
@@ -108,4 +116,29 @@ def long_rounds(seed: int) -> Iterator[None]:
 
     is_long = seed >= LONG_ROUNDS_FROM and seed % 2 == 0
     with patch.object(replica_manager, "Rounds", slow_rounds if is_long else Rounds):
+        yield
+
+
+MANY_PARTITIONS = (
+    (log_reports, "CHANGES_MAX", 2),
+    (planner, "CHANGES_MAX", 5),
+    (isr_requests, "CHANGES_MAX", 5),
+    (replica_manager, "ROLES_PER_TURN", 1),
+    (shared_sync, "LOGS_MIN", 2),
+    (log_tasks, "GROUP_LOGS_MAX", 5),
+    (active_replicas, "SWEEP_REPLICAS", 2),
+    (upkeep, "IDLE_PARTITIONS", 8),
+    (upkeep, "CHECKPOINTS_MAX", 3),
+)
+MANY_PARTITIONS_FROM = 4_000_000
+"""From this seed on, two seeds in three have those bounds."""
+
+
+@contextmanager
+def many_partitions(seed: int) -> Iterator[None]:
+    """While it lasts, brokers treat a few partitions as they would thousands, if the seed is one of those."""
+    with ExitStack() as stack:
+        if seed >= MANY_PARTITIONS_FROM and seed % 3:
+            for each in MANY_PARTITIONS:
+                stack.enter_context(patch.object(*each))
         yield

@@ -227,6 +227,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         http_address = await http.start()
         cleanup.push_async_callback(http.stop)
         stopping = _stop_on_signals()
+        gc.set_threshold(GARBAGE_OBJECTS)
         address = config.broker.client_address(port)
         async with asyncio.TaskGroup() as tasks:
             helpers = [tasks.create_task(measure_loop_lag(metrics), name="loop lag")]
@@ -236,11 +237,10 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 helpers.append(tasks.create_task(_stop_with_parent(parent, stopping), name="parent"))
 
             def ready() -> None:
-                # The objects that exist now are permanent, so they are frozen: scanning them would take 50 ms
-                # in each garbage collection.
-                gc.collect()
+                # The objects that exist now are permanent, so they are frozen. Scanning them takes 50 ms, and
+                # with thousands of logs long enough to miss heartbeats. So only young objects are collected.
+                gc.collect(1)
                 gc.freeze()
-                gc.set_threshold(GARBAGE_OBJECTS)
                 helpers.append(
                     tasks.create_task(_report_readiness(broker, server, stopping), name="readiness")
                 )

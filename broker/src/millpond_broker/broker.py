@@ -566,7 +566,7 @@ class Broker:
             if self._reserve.is_near:
                 early_trims.tend()
             self.health_monitor.check_space(self._reserve, partitions)
-            self.health_monitor.check_states(partitions, partitions.syncer, self._files)
+            self.health_monitor.check_states(partitions.active, partitions.syncer, self._files)
             self.health_monitor.check_set_aside(partitions.set_aside)
             self.health_monitor.check_peers(partitions.unreached())
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()

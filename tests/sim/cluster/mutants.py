@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 from unittest.mock import patch
@@ -33,7 +33,7 @@ from millpond_broker.replication import (
     scrubber,
     segment_repairer,
 )
-from millpond_broker.storage import group_commit, journal, journal_file, missing
+from millpond_broker.storage import group_commit, journal, journal_file, missing, shared_sync
 from tests.sim.cluster.disks import ROT, STAYS_FULL
 from tests.sim.cluster.firewall import BLOCKED
 from tests.sim.cluster.nemesis import Mix
@@ -209,6 +209,15 @@ async def _recovers_in_silence(self: Any) -> Any:
 
 
 _recover: Final[Callable[..., Any]] = replica_manager.ReplicaManager.recover
+
+
+def _writes_without_a_sync(_self: Any, paths: Any, write: Any) -> list[Any]:
+    written = []
+    for path in paths:
+        with suppress(OSError):
+            write(path)
+            written.append(path)
+    return written
 
 
 def _cuts_to_its_high_watermark(self: Any) -> Any:
@@ -413,6 +422,25 @@ MUTANTS: Final = (
         found_by=13,
         kinds=("truncate", "power"),
         every_seconds=0.4,
+    ),
+    Mutant(
+        "logs that are opened together are not synced (rule 40)",
+        shared_sync.SharedSync,
+        "run",
+        _writes_without_a_sync,
+        ("isr-reaches-hw", "leader-completeness"),
+        found_by=4_000_001,
+        kinds=("kill", "power all"),
+        every_seconds=0.4,
+    ),
+    Mutant(
+        "a replica whose new role is postponed keeps the old one (rule 12)",
+        replica_manager.ReplicaManager,
+        "_postpone_role",
+        lambda *_: None,
+        ("stuck",),
+        found_by=4_000_003,
+        kinds=("kill",),
     ),
     Mutant(
         "a log that was removed is taken for a new one (rule 15)",

@@ -33,7 +33,7 @@ from tests.sim.cluster.topics import CHANGES
 from tests.sim.cluster.workload import ModelWorkload, SdkWorkload, Workload
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.support.small_bounds import busy_journal, long_rounds, small_bounds
+from tests.support.small_bounds import busy_journal, long_rounds, many_partitions, small_bounds
 
 RUN_SECONDS: Final = 20.0
 """Of faults."""
@@ -247,6 +247,7 @@ def run(plan: Plan) -> Report:
         small_coordinators(plan.seed),
         busy_journal(plan.seed),
         long_rounds(plan.seed),
+        many_partitions(plan.seed),
         running(make) as world,
         installed(world),
     ):

@@ -132,7 +132,15 @@ class Controller:
         time = current.time()
         disks = current.disks_of_others(beat.heartbeat.broker_id)
         return HeartbeatReply(
-            heard, image.controller_epoch, image.version, log.leader, everywhere, differs, time, disks
+            heard,
+            image.controller_epoch,
+            image.version,
+            log.leader,
+            everywhere,
+            differs,
+            time,
+            disks,
+            current.logs_version_of(beat.heartbeat.broker_id),
         )
 
     def connection_closed(self, broker_id: int) -> None:
@@ -224,12 +232,17 @@ class _ControllerTerm:
         self._update_sessions()
         before = self._sessions.open.get(heartbeat.broker_id)
         heard = self._sessions.heard(heartbeat, self._now_ms())
-        is_news = _is_news(heartbeat, before)
+        is_news = _is_news(before, self._sessions.open.get(heartbeat.broker_id))
         may_be_unfenced = heard is HeartbeatResult.FENCED
         may_raise_level = self._followed.feature_level < self._host.feature_level_max
         if is_news or may_be_unfenced or may_raise_level:
             self._wake.set()
         return heard
+
+    def logs_version_of(self, broker_id: int) -> int:
+        """Return the version of a broker's log reports that this controller has."""
+        session = self._sessions.open.get(broker_id)
+        return 0 if session is None else session.logs.version
 
     def time(self) -> ClusterTime | None:
         """Return the cluster's time, computed from the brokers' latest heartbeats."""
@@ -349,13 +362,10 @@ class _ControllerTerm:
         return True
 
 
-def _is_news(heartbeat: Heartbeat, before: BrokerSession | None) -> bool:
-    """Whether a heartbeat tells the planner something that the broker's session did not have `before`."""
-    if before is None or not before.is_heard:
+def _is_news(before: BrokerSession | None, after: BrokerSession | None) -> bool:
+    """Whether a heartbeat has changed a broker's session in a way that matters to the planner."""
+    if before is None or after is None or not before.is_heard:
         return True
-    if before.feature_level != heartbeat.feature_level:
+    if before.logs is not after.logs and before.logs.reports != after.logs.reports:
         return True
-    if tuple(before.logs.values()) != heartbeat.logs:
-        return True
-    is_slow = bool(heartbeat.disk and heartbeat.disk.is_slow)
-    return before.is_slow != is_slow
+    return before.feature_level != after.feature_level or before.is_slow != after.is_slow

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
@@ -23,9 +23,11 @@ from millpond_broker.cluster.readiness import Readiness
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.comparison import LogReport
+from millpond_broker.core.cluster.log_reports import LogChanges, LogReporter
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
+from millpond_broker.core.metadata.commands import LOG_CHANGES_LEVEL
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
@@ -155,7 +157,7 @@ class Heartbeats:
         *,
         lease: Lease,
         digests: Digests,
-        logs: Callable[[], tuple[LogReport, ...]] = tuple,
+        logs: Callable[[], Iterable[LogReport]] = tuple,
         unreached: Callable[[], tuple[int, ...]] = tuple,
         disks: SlowDisks | None = None,
         room: Callable[[], Room | None] = lambda: None,
@@ -165,6 +167,7 @@ class Heartbeats:
         """
         self._room = room
         self._logs = logs
+        self._log_reporter = LogReporter()
         self._disks = disks
         self._unreached = unreached
         # The metadata version that all other live brokers have, according to the last answer.
@@ -283,7 +286,7 @@ class Heartbeats:
             feature_level=self._feature_level_max,
             loop_lag_ms=int(lag_seconds * 1000),
             clock=self._clock.report(),
-            logs=self._logs(),
+            logs=self._log_changes(image),
             unreached=self._unreached(),
             disk=None if self._disks is None else self._disks.report(),
             room=self._room() if image.balancing.is_on else None,
@@ -296,6 +299,10 @@ class Heartbeats:
             answer = await self._ask(beat)
         finally:
             self._under_way -= 1
+        if answer is None or answer.logs_version != heartbeat.logs.version:
+            self._log_reporter.start_over()
+        elif self._log_reporter.has_more:
+            self._wake.set()
         if answer is not None and answer.heard is not None:
             by_itself |= bool(self._metadata.log.term)  # it may have become the controller meanwhile
             self._apply_answer(answer, image)
@@ -315,6 +322,11 @@ class Heartbeats:
         if not is_settled:
             await asyncio.sleep(HEARTBEAT_BACKOFF.fixed_s)
             self._wake.set()
+
+    def _log_changes(self, image: MetadataImage) -> LogChanges:
+        if image.feature_level < LOG_CHANGES_LEVEL:  # the controller may expect all reports in each heartbeat
+            return LogChanges(tuple(self._logs()))
+        return self._log_reporter.changes(self._logs())
 
     def _is_up_to_date(self, version: int) -> bool:
         """Whether this broker may send heartbeats (rule 44). If it has been behind for a while, or without an

@@ -271,7 +271,8 @@ class LimitsConfig:
     """Disk space withheld from new work so that accepted work can finish. 0 reserves 10% of the disk, between
     32 MiB and 1 GiB."""
     upkeep_ms: int = _integer_setting(100, 3_600_000, default=10_000)
-    """How often the broker applies retention and retries failed partitions."""
+    """How often the broker applies retention and retries failed partitions. Each round covers all partitions
+    that have changed, and 256 idle ones."""
     scrub_bytes_per_second: int = _integer_setting(0, 1 << 30, default=4 << 20)
     """The rate at which the broker scans its logs in the background to detect corruption while other replicas
     are intact. The default covers a terabyte in three days. 0 disables scrubbing."""

@@ -63,6 +63,8 @@ class HeartbeatReply:
     """None if the controller compares no clocks (rule 45)."""
     disks: tuple[DiskReport, ...] = ()
     """What the other live brokers report about their disks (rule 54)."""
+    logs_version: int = 0
+    """The version of the broker's log reports that the controller has (rule 50)."""
 
 
 @dataclass(frozen=True, slots=True)

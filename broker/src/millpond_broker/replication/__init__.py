@@ -21,6 +21,7 @@ All replicas of the broker:
     metadata_view           what the metadata say about this broker and its replicas
     roles                   makes a replica lead, follow or stand by
     append_coalescer        lets the small batches of many producers share a write
+    active_replicas         the replicas that periodic checks have to visit
     upkeep                  periodic retention, checkpoints, and retries of failed logs
     idempotency             expires idempotency keys, and bounds their memory
     health_monitor          collects the broker's health problems

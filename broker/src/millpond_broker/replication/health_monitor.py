@@ -40,6 +40,8 @@ _log: Final = logging.getLogger(__name__)
 
 LOW_SHARE: Final = 10
 """A disk is low once less than one part in this many is free, of the space that the logs have or can get."""
+RECOUNT_SHARE: Final = 0.01
+"""The sizes of all logs are added up again when the free space has changed by this share."""
 POLL_SECONDS: Final = 1.0
 """How often states are checked, so what is shown is at most this old."""
 FEW_CHECKS_MIN: Final = 3
@@ -79,6 +81,9 @@ class HealthMonitor:
         self._checks = 0
         # The elections in doubt, at most one for each partition, with the last check that reports each.
         self._doubts: dict[Symptom, int] = {}
+        # The size of all logs, and the free space when it was last computed.
+        self._used_bytes = 0
+        self._counted_at_free_bytes = 0
         self._current: tuple[HealthProblem, ...] = ()
         self.is_stopping = False
         """Whether this broker was told to stop. When a whole cluster stops, each broker sees the others leave
@@ -111,7 +116,7 @@ class HealthMonitor:
         self._doubts[Symptom(HealthProblemKind.ELECTION_IN_DOUBT, name, "")] = self._checks + DOUBT_CHECKS
 
     def check_states(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
-        """Check the disk and all partitions. There may be thousands, most of them without problems."""
+        """Check the disk, and the partitions that may have problems."""
         self._checks += 1
         self._doubts = {problem: until for problem, until in self._doubts.items() if self._checks <= until}
         symptoms = [*_disk_problems(syncer, files), *self._doubts]
@@ -136,8 +141,10 @@ class HealthMonitor:
         """Report a disk that is down to its reserve, or on its way there."""
         if (free_bytes := reserve.free_bytes) is None:
             return
-        used_bytes = sum(partition.log.size_bytes for partition in partitions if partition.log is not None)
-        is_low = reserve.is_near or free_bytes * LOW_SHARE < free_bytes + used_bytes
+        if abs(free_bytes - self._counted_at_free_bytes) >= free_bytes * RECOUNT_SHARE:
+            self._counted_at_free_bytes = free_bytes
+            self._used_bytes = sum(each.log.size_bytes for each in partitions if each.log is not None)
+        is_low = reserve.is_near or free_bytes * LOW_SHARE < free_bytes + self._used_bytes
         reason = f"{free_bytes >> 20:,} MiB are free, and the reserve is {reserve.size_bytes >> 20:,} MiB"
         reserve_reason = ""
         low_reason = ""

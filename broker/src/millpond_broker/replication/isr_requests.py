@@ -49,8 +49,8 @@ GIVE_UP_SECONDS_MAX: Final = 5.0
 """The time-out of one request to give something up. It is repeated until the metadata show the result."""
 REQUEST_BACKOFF: Final = Backoff.fixed(0.3)
 """The pause before a failed request is repeated."""
-CHANGES_MAX: Final = 2000
-"""The number of partitions in one request, which must fit into one entry of the metadata log."""
+CHANGES_MAX: Final = 500
+"""The number of partitions in one request. A voter sends no heartbeats while it applies a command."""
 
 _REFUSED: Final = (FencedEpoch, InvalidRequest, InvalidUpdateVersion)
 """The errors that show that a request was not applied. After any other, its outcome is unknown."""

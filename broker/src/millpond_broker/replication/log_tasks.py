@@ -16,25 +16,37 @@ import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
-from millpond.wire.errors import MillpondError, StorageFailed, UnsupportedFormat
+from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.background_writer import BackgroundWriter
 from millpond_broker.replication.cleaner import Cleaner
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.last_copies import LastCopies
 from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.storage import shared_sync
 from millpond_broker.storage.directory import DataDirectory, partition_of, remove_log
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import Missing, go_on, inventory_entry_of, open_log
+from millpond_broker.storage.missing import go_on, inventory_entry_of
+from millpond_broker.storage.opening import Opened, Opener
 from millpond_broker.storage.segment_repair import SegmentRepair
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
+T = TypeVar("T")
+
+GROUP_LOGS_MAX: Final = 128
+"""The most logs that are opened with one shared sync. Each holds a file descriptor meanwhile."""
+GROUPS_AT_ONCE: Final = 2
+"""How many such groups are opened concurrently. More threads would mostly take the GIL from each other, and
+from heartbeats."""
+SYNCS_PER_OPEN: Final = 4
+"""About how many syncs it takes to open or create a single log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +56,7 @@ class Open:
     options: LogOptions
     is_anew: bool = False
     """Drop the open log first, as a crash would."""
+    may_share_sync: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,9 +133,10 @@ class LogWork:
         self._done = done
         # The next operation for each partition, in the order of the requests.
         self._due: dict[Partition, Work] = {}
-        # The partitions whose operation is running, at most `at_once`.
+        # The partitions whose operation is running.
         self._under_way: set[Partition] = set()
         self._at_once = at_once
+        self._group_slots = asyncio.Semaphore(GROUPS_AT_ONCE)
         self._wake = asyncio.Event()
         self._inventory: Inventory | None = None
         self.last_copies: Final = last_copies
@@ -156,7 +170,25 @@ class LogWork:
             await self._wake.wait()
             self._wake.clear()
             while (partition := self._next_due()) is not None:
-                await self._run_and_report(partition, self._due.pop(partition))
+                if group := self._take_group(partition):
+                    for left in await self._open_together(group):
+                        self._due.setdefault(left, Open(group[left].options, may_share_sync=False))
+                        self._wake.set()
+                else:
+                    await self._run_and_report(partition, self._due.pop(partition))
+
+    def _take_group(self, first: Partition) -> dict[Partition, Open]:
+        """Take the next logs to open, if `first` is one of them and they are enough to share a sync."""
+        group = {}
+        for partition, work in islice(self._due.items(), GROUP_LOGS_MAX):
+            is_closed = partition.log is None and partition not in self._under_way
+            if is_closed and isinstance(work, Open) and work.may_share_sync:
+                group[partition] = work
+        if first not in group or len(group) < shared_sync.LOGS_MIN:
+            return {}
+        for partition in group:
+            del self._due[partition]
+        return group
 
     def _next_due(self) -> Partition | None:
         """Return the first partition whose operation can begin. One with a running operation is passed over,
@@ -206,11 +238,21 @@ class LogWork:
         except OSError as error:
             event(_log, logging.WARNING, "inventory_not_written", error=str(error))
 
-    async def open_all(self, partitions: Iterable[Partition], options: LogOptions) -> None:
+    async def open_all(self, partitions: Sequence[Partition], options: LogOptions) -> None:
         """Open all these logs. Must be called before `run`."""
-        await self._for_each_partition(
-            partitions, lambda partition: self._run_and_report(partition, Open(options))
-        )
+        work = Open(options)
+        left: list[Partition] = []
+
+        async def open_group(start: int) -> None:
+            left.extend(
+                await self._open_together(dict.fromkeys(partitions[start : start + GROUP_LOGS_MAX], work))
+            )
+
+        if len(partitions) < shared_sync.LOGS_MIN:
+            left += partitions
+        else:
+            await self._for_each(range(0, len(partitions), GROUP_LOGS_MAX), open_group)
+        await self._for_each(left, lambda partition: self._run_and_report(partition, work))
         await self._disk.run(self.inventory.begin)
 
     async def open_missing(self, partitions: Sequence[Partition], options: LogOptions) -> None:
@@ -219,19 +261,15 @@ class LogWork:
         """
         for partition in partitions:
             self.inventory.note(self.directory_of(partition).name, KnownEnd(0, 0, 0))
-        await self._for_each_partition(
-            partitions, lambda partition: self._run_and_report(partition, Open(options))
-        )
+        await self._for_each(partitions, lambda partition: self._run_and_report(partition, Open(options)))
 
-    async def _for_each_partition(
-        self, partitions: Iterable[Partition], call: Callable[[Partition], Coroutine[None, None, None]]
-    ) -> None:
-        """Await `call` for each partition, with up to `at_once` calls at a time."""
-        remaining = iter(partitions)  # shared, so that each partition is taken by one task
+    async def _for_each(self, items: Iterable[T], call: Callable[[T], Coroutine[None, None, None]]) -> None:
+        """Await `call` for each item, with up to `at_once` calls at a time."""
+        remaining = iter(items)  # shared, so that each item is taken by one task
 
         async def work_through() -> None:
-            for partition in remaining:
-                await call(partition)
+            for item in remaining:
+                await call(item)
 
         async with asyncio.TaskGroup() as tasks:
             for _ in range(self._at_once):
@@ -358,39 +396,63 @@ class LogWork:
         """Bring the list of files that wait for an administrator up to date."""
         await self.last_copies.refresh_paths(has_journal_damage=self._syncer.journal.has_found_damage)
 
+    @property
+    def _opener(self) -> Opener:
+        return Opener(self._files, self.inventory, self._syncer.journal)
+
     async def _open(self, partition: Partition, options: LogOptions) -> None:
         directory = self.directory_of(partition)
-        name = partition.name
         self.last_copies.note_opened(directory)
         # The thread leaves its result here, so that the partition gets the log even if this task is
         # cancelled. `close_all` then closes the log properly.
-        opened: list[tuple[Log, Missing | None]] = []
-
-        def release_from_journal(log: Log | None) -> None:
-            try:
-                self._syncer.journal.release_to_open(directory)
-            except OSError as error:
-                if log is not None:
-                    log.abandon()
-                raise StorageFailed(path=str(directory), reason=str(error)) from error
+        opened: list[Opened] = []
 
         def open_in_thread() -> None:
-            release_from_journal(None)
-            log, missing = open_log(self._files, self.inventory, directory, name, options)
-            release_from_journal(log)  # again, since recovery may have cut the log before the copies
-            opened.append((log, missing))
-            log.read_ahead()
+            opened.append(self._opener.open(directory, partition.name, options))
+            opened[0].log.read_ahead()
 
         try:
             await self._disk.run(open_in_thread)
         finally:
             if opened:
-                [(log, missing)] = opened
-                partition.opened(log)
-                partition.damage.missing = missing
-                partition.damage.is_gone = False
-                partition.damage.lost_records = self.inventory.lost(directory.name)
-        [(log, missing)] = opened
+                self._hand_over(partition, opened[0])
+
+    async def _open_together(self, group: Mapping[Partition, Open]) -> list[Partition]:
+        """Open logs with one shared sync. Return the partitions whose logs have to be opened one by one."""
+        partitions = {self.directory_of(partition): partition for partition in group}
+        wanted = {directory: (each.name, group[each].options) for directory, each in partitions.items()}
+        for directory in wanted:
+            self.last_copies.note_opened(directory)
+        opened: dict[Path, Opened] = {}  # as in `_open`
+
+        def open_in_thread() -> None:
+            if self._syncer.journal.shared_sync.is_worthwhile(len(wanted), syncs_each=SYNCS_PER_OPEN):
+                opened.update(self._opener.open_many(wanted))
+            for log, _ in opened.values():
+                log.read_ahead()
+
+        self._under_way.update(group)
+        try:
+            async with self._group_slots:
+                await self._disk.run(open_in_thread)
+        finally:
+            self._under_way.difference_update(group)
+            for directory, each in opened.items():
+                self._hand_over(partitions[directory], each)
+        for directory, (log, _) in opened.items():
+            partition = partitions[directory]
+            self._resume_writes(partition, log)
+            self._done(partition, group[partition])
+        return [partition for directory, partition in partitions.items() if directory not in opened]
+
+    def _hand_over(self, partition: Partition, opened: Opened) -> None:
+        """Give a partition its log, and report what recovery has found."""
+        log, missing = opened
+        directory = log.directory
+        partition.opened(log)
+        partition.damage.missing = missing
+        partition.damage.is_gone = False
+        partition.damage.lost_records = self.inventory.lost(directory.name)
         report = log.recovery
         if missing is not None:
             event(_log, logging.WARNING, "log_incomplete", log=str(directory), **missing.lost._asdict())
@@ -471,9 +533,7 @@ class LogWork:
         """Close the logs. Each becomes durable, and is marked as closed cleanly in the broker epoch that
         `partitions` has for it. With None instead of an epoch, it is left as it is. `run` must have ended.
         """
-        await self._for_each_partition(
-            partitions, lambda partition: self._close(partition, partitions[partition])
-        )
+        await self._for_each(partitions, lambda partition: self._close(partition, partitions[partition]))
         try:
             await self._disk.run(self._syncer.journal.retire)
         except OSError as error:  # the next start does it

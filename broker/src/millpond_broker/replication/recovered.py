@@ -1,7 +1,7 @@
 """Describes this broker's logs for the controller, which needs that to choose a leader after a stop.
 
-`Recovered` goes into the registration, and lists the logs that have lost records (rule 15). `log_report` goes
-into heartbeats while the controller compares the logs of a partition (rules 50 and 51).
+`Recovered` goes into the registration, and lists the logs that have lost records (rule 15). The reports of
+`ComparedLog` go into heartbeats while the controller compares the logs of a partition (rules 50 and 51).
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import Self
 from millpond_broker.core.cluster.comparison import EPOCHS_MAX, LogReport
 from millpond_broker.core.metadata.commands import TruncationReport
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
-from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.core.replication.leader import Leader
+from millpond_broker.replication.partition import AckReceiver, Key, Partition
 from millpond_broker.storage.log import Log
 
 
@@ -26,16 +27,34 @@ def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tupl
                 yield (topic_id, number), topic
 
 
-def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
-    """Return what a replica has, for a comparison; None if it could not lead with its log."""
-    log = partition.log
-    if log is None or partition.damage.has_lost:
-        return None
-    if log.failure is not None or log.corruption is not None:
-        return None
-    leader = partition.leader
-    if leader is None:
-        return LogReport(*partition.key, partition_epoch, log.log_start, log.log_end, _epoch_ends(log))
+@dataclass(slots=True)
+class ComparedLog:
+    """A replica whose log the controller wants to compare in one partition epoch.
+
+    Appends and trims show in the log's bounds. After any other operation on the log, create a new object.
+    """
+
+    partition: Partition
+    partition_epoch: int
+    _last: LogReport | None = None
+
+    def report(self) -> LogReport | None:
+        """Return what the replica has; None if it could not lead with its log."""
+        partition, last = self.partition, self._last
+        log = partition.log
+        if log is None or partition.damage.has_lost:
+            return None
+        if log.failure is not None or log.corruption is not None:
+            return None
+        if partition.leader is not None:
+            return _leaders_report(partition.key, self.partition_epoch, log, partition.leader)
+        if last is None or last.log_start != log.log_start or last.log_end != log.log_end:
+            ends = _epoch_ends(log)
+            self._last = LogReport(*partition.key, self.partition_epoch, log.log_start, log.log_end, ends)
+        return self._last
+
+
+def _leaders_report(key: Key, partition_epoch: int, log: Log, leader: Leader[AckReceiver]) -> LogReport:
     # A leader reports only what may be committed, by itself or by an earlier leader.
     end = max(leader.high_watermark, leader.epoch_start)
     epoch_ends: tuple[tuple[int, int], ...] = ()
@@ -43,7 +62,7 @@ def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
         last_epoch = log.epochs.at(end - 1)
         if last_epoch is not None:
             epoch_ends = ((last_epoch, end),)
-    return LogReport(*partition.key, partition_epoch, log.log_start, end, epoch_ends, leader.high_watermark)
+    return LogReport(*key, partition_epoch, log.log_start, end, epoch_ends, leader.high_watermark)
 
 
 def _epoch_ends(log: Log) -> tuple[tuple[int, int], ...]:

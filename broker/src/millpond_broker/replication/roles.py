@@ -9,7 +9,7 @@ Call it only once this start of the broker is registered.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from millpond.wire.errors import CorruptBatch, NotLeader
@@ -32,7 +32,7 @@ from millpond_broker.replication.log_tasks import Clear, LogWork, Open, Truncate
 from millpond_broker.replication.metadata_view import MetadataView
 from millpond_broker.replication.partition import Partition, State
 from millpond_broker.replication.producer_state_fetcher import ProducerStateFetcher
-from millpond_broker.replication.recovered import log_report
+from millpond_broker.replication.recovered import ComparedLog
 from millpond_broker.replication.replica_repair import ReplicaRepair
 from millpond_broker.replication.segment_repairer import SegmentRepairer
 from millpond_broker.storage.log import Log
@@ -43,6 +43,15 @@ def stand_by(partition: Partition, state: PartitionImage) -> None:
     """End a replica's role, if it has one. Its callers are referred to the leader in `state`."""
     if partition.state in (State.LEADING, State.FOLLOWING):
         partition.stand_by(not_leader(partition, state))
+
+
+def keeps_role(partition: Partition, state: PartitionImage) -> bool:
+    """Whether a replica already leads or follows in the leader epoch of `state`."""
+    if partition.following is not None:
+        return state.leader is not None and partition.following.leader_epoch == state.leader_epoch
+    if partition.leader is None:
+        return False
+    return state.leader is not None and partition.last_epoch == state.leader_epoch
 
 
 def not_leader(partition: Partition, state: PartitionImage) -> NotLeader:
@@ -78,9 +87,8 @@ class Roles:
         self._producer_state_fetcher = producer_state_fetcher
         self._full_disk = full_disk
         self._stalls = stalls
-        # The replicas whose logs the controller wants to compare before an election (rules 50 and 51), each
-        # with its partition epoch.
-        self._compared: dict[Partition, int] = {}
+        # The replicas whose logs the controller wants to compare before an election (rules 50 and 51).
+        self._compared: dict[Partition, ComparedLog] = {}
         # The ids of the brokers that leaders avoid (rule 54), as in `Committed`.
         self._slow: frozenset[int] = frozenset()
         self._unhealthy: frozenset[int] = frozenset()
@@ -250,20 +258,18 @@ class Roles:
     def _note_whether_compared(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
         is_wanted = are_logs_wanted(state, topic.min_insync_of(len(state.replicas)))
         if is_wanted and self._view.image.feature_level >= COMPARISON_LEVEL:
-            self._compared[partition] = state.partition_epoch
+            self._compared[partition] = ComparedLog(partition, state.partition_epoch)
         else:
             self._compared.pop(partition, None)
 
-    def log_reports(self) -> tuple[LogReport, ...]:
+    def log_reports(self) -> Iterator[LogReport]:
         """Describe the logs that the controller wants to compare, except those that are about to change."""
-        reports = []
-        for partition, partition_epoch in self._compared.items():
+        for partition, compared in self._compared.items():
             if self._work.is_due(partition):
                 continue
-            report = log_report(partition, partition_epoch)
+            report = compared.report()
             if report is not None:
-                reports.append(report)
-        return tuple(reports)
+                yield report
 
     def forget(self, partition: Partition) -> None:
         """Stop reporting the log of a replica that was deleted."""

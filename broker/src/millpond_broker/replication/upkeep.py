@@ -1,7 +1,8 @@
 """The periodic maintenance of a broker's partitions: retention, checkpoints, and retries of failed logs.
 
-A round visits every partition once, and lets other tasks run in between. A step that fails is logged or left
-to the log's repair, and the next round tries again.
+A round visits the partitions that have changed or have a problem, and some of the idle ones in turn. It lets
+other tasks run in between. A step that fails is logged or left to the log's repair, and a later round tries
+again.
 
 `broker.py` starts a round every `limits.upkeep_ms`, through `replica_manager`.
 """
@@ -9,6 +10,7 @@ to the log's repair, and the next round tries again.
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -16,6 +18,7 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.active_replicas import Rotation
 from millpond_broker.replication.deletion import IsNeeded, retain
 from millpond_broker.replication.idempotency import KeyWindows
 from millpond_broker.replication.log_tasks import LogWork
@@ -27,9 +30,12 @@ from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
-CHECKPOINTS_SECONDS_MAX: Final = 0.01
-"""The time that each round may spend on checkpoints of high watermarks. Each takes two syncs, and their
-timing does not matter."""
+CHECKPOINTS_MAX: Final = 32
+"""How many logs store their high watermark in each round: those whose checkpoints are furthest behind. Each
+takes two to four syncs. An old checkpoint only makes the next start verify more batches."""
+
+IDLE_PARTITIONS: Final = 256
+"""How many idle partitions each round visits. With 4,096, retention checks each once in 16 rounds."""
 
 READS_SECONDS_MAX: Final = 1.0
 """How long a round waits in all for the indexes that retention needs. The retention of a log whose indexes
@@ -65,15 +71,19 @@ class Upkeep:
         self._resign_if_damaged = resign_if_damaged
         self._log_failed = log_failed
         self._assign_role_again = assign_role_again
+        self._rotation = Rotation(held)
+        # What each log looked like when the previous round began.
+        self._seen: dict[Key, object] = {}
 
     async def run(self, is_needed: IsNeeded) -> None:
-        """Do one round of upkeep over all partitions, yielding to other tasks in between."""
+        """Do one round of upkeep, yielding to other tasks in between."""
         self._key_windows.tend(self._held.values())
-        checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
         behind = self._clock.take_times_behind()
+        visited = self._select() if behind is None else list(self._held.values())
+        checkpointed = set(heapq.nlargest(CHECKPOINTS_MAX, visited, key=_checkpoint_lag))
         turn_until = 0.0
         reads_until = self._clock.monotonic() + READS_SECONDS_MAX
-        for partition in list(self._held.values()):
+        for partition in visited:
             can_retain = False
             if partition.state is State.LEADING:
                 now_ms = self._clock.retention_ms()
@@ -83,7 +93,7 @@ class Upkeep:
             log = partition.log
             if log is not None:
                 if partition.state in (State.LEADING, State.FOLLOWING):
-                    self._maintain_files(partition, log, behind, checkpoints_until)
+                    self._maintain_files(partition, log, behind, may_checkpoint=partition in checkpointed)
                 if log.postponed.is_due:  # this also repeats writes that have failed
                     self._work.background_writer.request(partition)
             if partition.state is State.LEADING:
@@ -97,19 +107,38 @@ class Upkeep:
                 await asyncio.sleep(0)
                 turn_until = self._clock.monotonic() + TURN_SECONDS
         await self._work.forget_removed_copies()
-        await self._work.record_log_ends(self._held.values())
+        await self._work.record_log_ends(visited)
+
+    def _select(self) -> list[Partition]:
+        """Return the partitions for this round."""
+        selected = dict.fromkeys(self._rotation.take(IDLE_PARTITIONS))
+        before, self._seen = self._seen, {}
+        for key, partition in self._held.items():
+            log = partition.log
+            is_serving = partition.state is State.LEADING or partition.state is State.FOLLOWING
+            if log is not None and is_serving and not log.postponed.is_due:
+                self._seen[key] = (
+                    log.log_start,
+                    log.durable_end,
+                    log.generation,
+                    log.failure,
+                    log.corruption,
+                )
+            if key not in self._seen or self._seen[key] != before.get(key):
+                selected[partition] = None
+        return list(selected)
 
     def _maintain_files(
-        self, partition: Partition, log: Log, behind: range | None, checkpoints_until: float
+        self, partition: Partition, log: Log, behind: range | None, *, may_checkpoint: bool
     ) -> None:
         """Do what the log of a leader or a follower needs. `behind` has the times that the machine's clock
-        has shown while it was behind, if any. No checkpoint is begun after the time `checkpoints_until`.
+        has shown while it was behind, if any.
         """
         if behind is not None:
             self._correct_file_times(partition, log, behind)
         self._seal_if_ahead(partition, log)
         log.note_high_watermark(partition.high_watermark)
-        if self._clock.monotonic() < checkpoints_until:
+        if may_checkpoint or not _checkpoint_lag(partition):  # without a lag, it only stores snapshots
             self._checkpoint(partition, log)
         if log.has_asides and not log.postponed.is_due:
             # The log is being copied anew after damage. Old segments go as the copy passes them (rule 48).
@@ -173,3 +202,11 @@ class Upkeep:
             event(_log, logging.WARNING, "no_checkpoint", log=str(partition.name), error=str(error))
             if log.failure is not None:
                 self._log_failed(partition)
+
+
+def _checkpoint_lag(partition: Partition) -> int:
+    """Return how many committed offsets a log has beyond its checkpoint."""
+    log = partition.log
+    if log is None or partition.state not in (State.LEADING, State.FOLLOWING):
+        return 0
+    return max(0, min(partition.high_watermark, log.durable_end) - log.checkpointed_high_watermark)

@@ -22,6 +22,7 @@ Making logs durable:
 
     group_commit        syncs many logs in one call, with the threads of `side_by_side`
     journal             one sync for the small appends of many logs; with `journal_file` and `journal_ends`
+    shared_sync         one sync of the file system for many logs that are opened or written back
     postponed           a log's other writes, which another thread does
     sealing             full segments that wait for their sync
 
@@ -41,6 +42,7 @@ Compaction:
 
 After a crash, damage or loss:
 
+    opening             opens a broker's logs, singly or in groups
     recovery            opens a log, and tells torn writes from corruption
     inventory, missing  which logs there must be and how long; what a log lacks by that
     salvage             reads the intact batches of damaged segments

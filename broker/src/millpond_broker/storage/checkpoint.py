@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
+from millpond_broker.storage.document import DocumentDamaged, create_document, read_document, write_document
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.postponed import Postponed
 
@@ -94,6 +94,13 @@ class Checkpoint:
 
     def write(self, files: Files, directory: Path) -> None:
         """Write the checkpoint file durably."""
+        write_document(files, directory / _CHECKPOINT, _CHECKPOINT, self._content())
+
+    def create(self, files: Files, directory: Path) -> None:
+        """Write the first checkpoint file of a new log. It is not durable yet."""
+        create_document(files, directory / _CHECKPOINT, _CHECKPOINT, self._content())
+
+    def _content(self) -> dict[str, object]:
         content: dict[str, object] = {
             "log_start": self.log_start,
             "durable_end": self.durable_end,
@@ -110,7 +117,7 @@ class Checkpoint:
         }
         if self.compacted != NEVER_COMPACTED:
             content["compacted"] = self.compacted
-        write_document(files, directory / _CHECKPOINT, _CHECKPOINT, content)
+        return content
 
     @classmethod
     def read(cls, files: Files, directory: Path) -> Checkpoint | None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 import json
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,10 +36,7 @@ class DocumentDamaged(Exception):
 
 def write_document(files: Files, path: Path, kind: str, content: Mapping[str, Any]) -> None:
     """Replace the document at `path` durably. After an error, either version may be read."""
-    body = _to_json(content).encode()
-    line = b"%s %08x %s" % (kind.encode(), crc32c(body), body)
-    padding_bytes = -(len(line) + 1) % _SECTOR_BYTES  # with the newline, a copy fills whole sectors
-    copy = line + b" " * padding_bytes + b"\n"
+    copy = _encode(kind, content)
     beside = path.with_name(path.name + ".new")
     try:
         _replace(files, path, beside, copy)
@@ -48,6 +46,21 @@ def write_document(files: Files, path: Path, kind: str, content: Mapping[str, An
         if files.exists(beside):
             files.unlink(beside)
         _overwrite(files, path, copy, error)
+
+
+def create_document(files: Files, path: Path, kind: str, content: Mapping[str, Any]) -> None:
+    """Create a document that does not exist yet. Nothing is durable, so a crash may leave it damaged."""
+    copy = _encode(kind, content)
+    with closing(files.open(path, create=True)) as file:
+        _write(file, 0, (copy, copy))
+
+
+def _encode(kind: str, content: Mapping[str, Any]) -> bytes:
+    """Return one of the two copies of a document."""
+    body = _to_json(content).encode()
+    line = b"%s %08x %s" % (kind.encode(), crc32c(body), body)
+    padding_bytes = -(len(line) + 1) % _SECTOR_BYTES  # with the newline, a copy fills whole sectors
+    return line + b" " * padding_bytes + b"\n"
 
 
 def _to_json(value: Any) -> str:
@@ -106,9 +119,10 @@ def _write(file: File, position: int, copies: tuple[bytes, ...]) -> None:
 
 def read_document(files: Files, path: Path, kind: str) -> dict[str, Any] | None:
     """Return the content of the document at `path`, or None if there is none. Raises DocumentDamaged."""
-    if not files.exists(path):
+    try:
+        file = files.open(path)
+    except (FileNotFoundError, NotADirectoryError):
         return None
-    file = files.open(path)
     try:
         data = file.read_at(0, file.size())
     finally:

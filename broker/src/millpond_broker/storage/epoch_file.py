@@ -1,8 +1,8 @@
 """The file `leader-epochs` of a log, which says where each leader epoch began (rule 1).
 
 The file can be rebuilt from the batches, and saves a start from reading all of them. A start adds the epochs
-that the file lacks, but would believe an entry that has become wrong. So a new entry may be written late,
-while a wrong one must be removed before further batches are written.
+that the file lacks, but would believe an entry that has become wrong. So a new entry waits for the next
+checkpoint, while a wrong one must be removed before further batches are written.
 
 `log` keeps the file up to date through `EpochFile`.
 """
@@ -32,13 +32,12 @@ class EpochFile:
     def __init__(
         self, files: Files, directory: Path, postponed: Postponed, current: LeaderEpochs, *, is_due: bool
     ) -> None:
-        """`is_due` means that recovery had no room to store `current`."""
+        """`is_due` means that recovery has not stored `current`."""
         self._files = files
         self._directory = directory
         self._postponed = postponed
         self.current = current
-        if is_due:
-            postponed.when_there_is_room(self._saving(current), _FILE)
+        self._has_unsaved = is_due
 
     def is_wrong_for(self, log_end: int, headers: Sequence[BatchHeader]) -> bool:
         """Whether an entry must be removed durably before these batches are written."""
@@ -46,12 +45,23 @@ class EpochFile:
         new_entries = with_epochs(self.current, log_end, headers).entries()
         return new_entries[: len(entries)] != entries
 
-    def begin(self, log_end: int, headers: Sequence[BatchHeader], *, is_optional: bool) -> None:
-        """Record the epochs of the batches that follow `log_end`. For `is_optional`, see `Postponed.add`."""
+    def begin(self, log_end: int, headers: Sequence[BatchHeader]) -> None:
+        """Record the epochs of the batches that follow `log_end`, and store them before any later write."""
         epochs = with_epochs(self.current, log_end, headers)
         if epochs.entries() != self.current.entries():
-            self._postponed.add(self._saving(epochs), _FILE, is_optional=is_optional)
+            self._postponed.add(self._saving(epochs), _FILE)
             self.current = epochs
+
+    def begin_unsaved(self, log_end: int, headers: Sequence[BatchHeader]) -> None:
+        """Record the epochs of these batches only in memory, so that a failover writes no files."""
+        self.current = with_epochs(self.current, log_end, headers)
+        self._has_unsaved = True
+
+    def save_new(self) -> None:
+        """Store the epochs that the file lacks, if the disk has room. Call this before a checkpoint."""
+        if self._has_unsaved:
+            self._postponed.add(self._saving(self.current), _FILE, is_optional=True)
+            self._has_unsaved = False
 
     def cut_before(self, log_start: int) -> None:
         """Remove the epochs that were trimmed."""
@@ -67,7 +77,8 @@ class EpochFile:
         try:
             self._postponed.now(write, _FILE)
         except OSError as error:
-            if not self._postponed.has_passed(_FILE):
+            is_file_behind = self._has_unsaved or self._postponed.has_passed(_FILE)
+            if not is_file_behind:
                 raise
             self._postponed.when_there_is_room(write, _FILE)
             if not can_wait_for_room(self._files, self._directory, self.current, error):

@@ -100,11 +100,20 @@ class Log:
       be read. It lasts over restarts, until a repair or `restart_at` ends it (rules 15 and 48).
     """
 
-    def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
+    def __init__(
+        self,
+        files: Files,
+        directory: Path,
+        partition: TopicPartition,
+        options: LogOptions,
+        *,
+        shares_sync: bool = False,
+    ) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
-        self.has_asides = has_asides(files, directory)
+        names = files.list(directory)
+        self.has_asides = has_asides(names)
         """Whether the directory still has segments of an earlier, damaged copy of this log (rule 48)."""
-        recovered = recover(files, directory, options.index_interval_bytes)
+        recovered = recover(files, directory, names, options.index_interval_bytes, shares_sync=shares_sync)
         self._files = files
         self.partition = partition
         self.directory = directory
@@ -188,17 +197,27 @@ class Log:
         self._check_invariants()
 
     @classmethod
-    def open(cls, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> Self:
+    def open(
+        cls,
+        files: Files,
+        directory: Path,
+        partition: TopicPartition,
+        options: LogOptions,
+        *,
+        shares_sync: bool = False,
+    ) -> Self:
         """Open the log in `directory`, creating it if it is missing. `recovery` repairs it after a crash.
 
-        Everything below the log end is durable when this returns. Raises UnsupportedFormat, StorageFull,
-        StorageFailed, and CorruptBatch if not even the part before the damage can be opened.
+        Everything below the log end is durable when this returns, or with `shares_sync`, once the caller has
+        synced the file system. Raises UnsupportedFormat, StorageFull, StorageFailed, and CorruptBatch if not
+        even the part before the damage can be opened.
         """
         try:
             if not files.exists(directory):
                 files.make_directory(directory)
-                files.sync_directory(directory.parent)
-            return cls(files, directory, partition, options)
+                if not shares_sync:
+                    files.sync_directory(directory.parent)
+            return cls(files, directory, partition, options, shares_sync=shares_sync)
         except OSError as error:
             if error.errno in DISK_FULL:
                 raise StorageFull(path=str(directory)) from error
@@ -232,6 +251,11 @@ class Log:
         the log is corrupt, log_start <= high_watermark <= durable_end (rule 7).
         """
         return max(self.log_start, min(self._noted_high_watermark, self.durable_end))
+
+    @property
+    def checkpointed_high_watermark(self) -> int:
+        """The high watermark in the checkpoint, which may not be stored yet."""
+        return self._checkpoint.current.high_watermark
 
     @property
     def hole_ends(self) -> list[int]:
@@ -358,6 +382,7 @@ class Log:
         self, *, log_start: int | None = None, clean: CleanClose | None = None, last_base: int | None = None
     ) -> None:
         """Store the durable end and the high watermark, with the given fields. Raises OSError."""
+        self._epochs.save_new()
         self._checkpoint.save(
             log_start=log_start,
             durable_end=self.durable_end,
@@ -667,7 +692,7 @@ class Log:
         # A log that postpones its files records a new epoch after the batches, since a start adds missing
         # epochs. Only a wrong entry has to go first.
         if not self.options.postpones_files or self._epochs.is_wrong_for(self.log_end, headers):
-            self._epochs.begin(self.log_end, headers, is_optional=False)
+            self._epochs.begin(self.log_end, headers)
         if has_gaps and not self._checkpoint.stored.may_have_gaps:
             self._checkpoint.save(may_have_gaps=True)
             self._segments.may_have_gaps = True
@@ -702,7 +727,7 @@ class Log:
                 self.producers.keys.keep_latest(self.options.idempotency_keys_max)
             self.last_epoch = headers[-1].leader_epoch
             if self.last_epoch != self._epochs.current.latest:
-                self._epochs.begin(self.log_end, headers, is_optional=True)
+                self._epochs.begin_unsaved(self.log_end, headers)
         except BaseException as error:  # the state is half updated until `reopen` truncates; re-raised
             self.fail(OSError(errno.EINTR, f"interrupted in an append: {error!r}"))
             raise
@@ -1313,6 +1338,7 @@ class Log:
         if allows_removals and covers_job:
             return
         with self.safely():
+            self._epochs.save_new()
             self._checkpoint.save(
                 durable_end=self.durable_end,
                 high_watermark=self.high_watermark,

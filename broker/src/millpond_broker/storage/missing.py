@@ -79,10 +79,17 @@ def _has_known_loss(files: Files, directory: Path) -> bool:
 
 
 def open_log(
-    files: Files, inventory: Inventory, directory: Path, partition: TopicPartition, options: LogOptions
+    files: Files,
+    inventory: Inventory,
+    directory: Path,
+    partition: TopicPartition,
+    options: LogOptions,
+    *,
+    shares_sync: bool = False,
 ) -> tuple[Log, Missing | None]:
     """Open a log as `Log.open` does, and compare it with the inventory. Return the log, and the records that
-    it lacks or None. A log that is not in the inventory is added.
+    it lacks or None. A log that is not in the inventory is added; with `shares_sync`, the caller does that
+    after its sync.
     """
     name = directory.name
     with _as_storage_errors(directory):
@@ -103,9 +110,13 @@ def open_log(
                 known = None
         if known is not None and not bases:  # every log has a segment
             stored = _recreate_checkpoint(files, inventory, directory, known, stored)
-    log = Log.open(files, directory, partition, options)
+        if known is None and was_there and not shares_sync:  # its creation may have been interrupted
+            files.sync_directory(directory.parent)
+    log = Log.open(files, directory, partition, options, shares_sync=shares_sync)
     if known is not None:
         return log, _find_missing(inventory, known, stored, bases, log)
+    if shares_sync:
+        return log, None
     try:
         with _as_storage_errors(directory):
             inventory.note(name, inventory_entry_of(log))

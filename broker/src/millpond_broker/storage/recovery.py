@@ -20,7 +20,7 @@ A log that was closed cleanly is not verified. Any other is verified from its ch
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise, zip_longest
@@ -49,7 +49,7 @@ from millpond_broker.storage.scan import (
     is_recorded_as_durable,
     position_after_invalid,
 )
-from millpond_broker.storage.segment import Segment, follows, segment_bases, segment_path
+from millpond_broker.storage.segment import Segment, bases_among, follows, segment_bases, segment_path
 
 
 class Corruption(NamedTuple):
@@ -95,32 +95,50 @@ class Recovered(NamedTuple):
     producers: Producers
     report: Recovery
     are_epochs_due: bool
-    """Whether the file of leader epochs has yet to be written, because the disk had no room."""
+    """Whether the file of leader epochs lacks entries that have yet to be written."""
 
 
-def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
-    """Open the log in an existing directory. Everything below the returned log end is durable.
+def recover(
+    files: Files,
+    directory: Path,
+    names: Mapping[str, int],
+    index_interval_bytes: int,
+    *,
+    shares_sync: bool = False,
+) -> Recovered:
+    """Open the log in a directory that has these files. Everything below the returned log end is durable.
+
+    With `shares_sync`, that holds only after the caller has synced the file system. A log that is new or
+    intact then takes no sync of its own.
 
     Raises UnsupportedFormat for a batch of a later version, and OSError if the disk fails; no batch at or
     after the log start has been removed then. Raises CorruptBatch if not even the part before the damage can
     be opened.
     """
-    replacing.complete(files, directory)
-    replacing.remove_outputs(files, directory)
+    if not names:
+        return _begin(files, directory, index_interval_bytes, shares_sync=shares_sync)
+    if replacing.has_leftovers(names):
+        replacing.complete(files, directory)
+        replacing.remove_outputs(files, directory)
+        names = files.list(directory)
     checkpoint = Checkpoint.read(files, directory)
-    bases = segment_bases(files, directory)
+    bases = bases_among(names)
     if checkpoint is None and not bases:
         is_new = stored_epochs(files, directory) is None
         if is_new:
-            return _begin(files, directory, index_interval_bytes)
+            return _begin(files, directory, index_interval_bytes, shares_sync=False)
     was_sealing = False
     if checkpoint is not None and len(bases) > 1:
         was_sealing = _may_follow_unsealed(max(bases), checkpoint)
     if checkpoint is not None and was_sealing:
         checkpoint = _finish_sealing(files, directory, index_interval_bytes, checkpoint)
+        bases = segment_bases(files, directory)
     while True:
+        segments = _list_segments(files, directory, bases, index_interval_bytes, checkpoint)
         try:
-            recovered = _recover_once(files, directory, index_interval_bytes, checkpoint)
+            recovered = _recover_once(
+                files, directory, segments, index_interval_bytes, checkpoint, shares_sync=shares_sync
+            )
         except LogDamaged as damage:
             # A batch that was not verified turned out to be invalid: verify from there on. Each round goes
             # further back, so there are only a few.
@@ -128,6 +146,7 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
             if checkpoint.corrupt_at is not None and damage.offset >= checkpoint.corrupt_at:
                 raise CorruptBatch(reason=f"{directory}: {damage.reason}", offset=damage.offset) from None
             checkpoint = replace(checkpoint, clean=None, corrupt_at=damage.offset)
+            bases = segment_bases(files, directory)
         else:
             if was_sealing and recovered.report.corruption is None:
                 # The crash may have prevented the snapshot of the producers that belongs to the sealing.
@@ -140,12 +159,15 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
             return recovered
 
 
-def _begin(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
+def _begin(files: Files, directory: Path, index_interval_bytes: int, *, shares_sync: bool) -> Recovered:
     """Make the files of a new log. The checkpoint's sync of the directory also covers the segment's name."""
     segment = Segment.planned(files, directory, 0, index_interval_bytes).create()
     checkpoint = Checkpoint()
     try:
-        checkpoint.write(files, directory)
+        if shares_sync:
+            checkpoint.create(files, directory)
+        else:
+            checkpoint.write(files, directory)
         producers = ProducerFiles(files, directory).load([segment], 0)
     except BaseException:  # closes the file in every case; re-raised
         segment.close()
@@ -161,7 +183,7 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
     damaged.
     """
     stored = Checkpoint.read(files, directory)
-    segments = _list_segments(files, directory, CHUNK_BYTES, stored)
+    segments = _list_segments(files, directory, segment_bases(files, directory), CHUNK_BYTES, stored)
     segments = _segments_after_replacement(files, directory, segments)
     checkpoint = stored or _default_checkpoint(segments)
     if stored is not None:  # as in `_finish_sealing`
@@ -198,19 +220,26 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
 
 
 def _recover_once(
-    files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None
+    files: Files,
+    directory: Path,
+    segments: list[Segment],
+    index_interval_bytes: int,
+    stored: Checkpoint | None,
+    *,
+    shares_sync: bool,
 ) -> Recovered:
     """Recover the log by this checkpoint. Raises LogDamaged if a batch that the checkpoint vouches for is
     invalid.
     """
-    segments = _list_segments(files, directory, index_interval_bytes, stored)
     checkpoint = stored or _default_checkpoint(segments)
     corruption = _missing_start(segments, checkpoint)
     if not segments:
         start = checkpoint.log_start
         segments = [Segment.planned(files, directory, start, index_interval_bytes).make()]
     try:
-        return _recover_segments(files, directory, segments, checkpoint, corruption)
+        # A checkpoint that is missing, or from a version without an inventory, has to be written.
+        shares_sync = shares_sync and checkpoint.cuts is not None
+        return _recover_segments(files, directory, segments, checkpoint, corruption, shares_sync=shares_sync)
     except BaseException:  # closes the files in every case; re-raised
         for segment in segments:
             segment.close()
@@ -223,6 +252,8 @@ def _recover_segments(
     segments: list[Segment],
     checkpoint: Checkpoint,
     corruption: Corruption | None,
+    *,
+    shares_sync: bool,
 ) -> Recovered:
     """Verify the segments as far as needed, store the result in the checkpoint, and load the leader epochs
     and the producer state. `corruption` is set if the first segment is missing.
@@ -246,15 +277,18 @@ def _recover_segments(
         checkpoint = replace(checkpoint, clean=None, corrupt_at=report.corruption.offset)
         checkpoint.write(files, directory)
     elif report.clean_epoch is None:
-        checkpoint = replace(
+        corrected = replace(
             checkpoint,
-            durable_end=log_end,
             corrupt_at=None,
             clean=None,
             high_watermark=min(checkpoint.high_watermark, log_end),
             has_lost=has_lost,
         )
-        checkpoint.write(files, directory)
+        # A checkpoint that only lags behind the log may stay, as it does while the broker runs.
+        if not shares_sync or corrected != checkpoint:
+            segments[-1].file.sync()
+            checkpoint = replace(corrected, durable_end=log_end)
+            checkpoint.write(files, directory)
     if report.clean_epoch is not None and checkpoint.clean is not None:
         last_epoch = checkpoint.clean.last_epoch
     else:
@@ -266,8 +300,9 @@ def _recover_segments(
         lacks_last_epoch = epochs.latest is None or epochs.latest < last_epoch
         if lacks_last_epoch:
             epochs = completed_epochs(epochs, segments, checkpoint_end)
-    are_epochs_due = False
-    if report.corruption is None and epochs.entries() != on_record:
+    has_new_epochs = report.corruption is None and epochs.entries() != on_record
+    are_epochs_due = has_new_epochs and shares_sync and epochs.entries()[: len(on_record)] == on_record
+    if has_new_epochs and not are_epochs_due:
         # Without this write, removed epochs would be valid again once the log has grown past their start.
         try:
             save_epochs(files, directory, epochs)
@@ -356,7 +391,8 @@ def _finish_sealing(
     for segment, is_whole in _unsealed(files, directory, index_interval_bytes, checkpoint):
         if is_whole:
             segment.truncate(segment.size_bytes)
-            _make_durable(segment, checkpoint.durable_end)
+            _rewrite_from(segment, checkpoint.durable_end)
+            segment.file.sync()
             with suppress(OSError):  # an index is a cache and can be rebuilt later
                 segment.flush_indexes()
             continue
@@ -374,13 +410,16 @@ def _finish_sealing(
 
 
 def _list_segments(
-    files: Files, directory: Path, index_interval_bytes: int, checkpoint: Checkpoint | None
+    files: Files,
+    directory: Path,
+    sizes: Mapping[int, int],
+    index_interval_bytes: int,
+    checkpoint: Checkpoint | None,
 ) -> list[Segment]:
-    """Return the segments on disk with the sizes of their files. Nothing is verified yet."""
+    """Return the segments that have these file sizes, by base offset. Nothing is verified yet."""
     hole_start_by_end: dict[int, int] = {}
     if checkpoint is not None:
         hole_start_by_end = {end: first for first, end in checkpoint.holes}
-    sizes = segment_bases(files, directory)
     last = max(sizes, default=0)
     # An empty file before the last one is left from a failed roll; the log continued in the segment before
     # it.
@@ -468,7 +507,7 @@ def _closed_cleanly(segments: list[Segment], checkpoint: Checkpoint) -> bool:
 def _verify(
     files: Files, directory: Path, segments: list[Segment], checkpoint: Checkpoint
 ) -> tuple[list[Segment], Recovery]:
-    """Verify the log from the checkpoint on, remove what is torn, and make the rest durable."""
+    """Verify the log from the checkpoint on, remove what is torn, and prepare the rest for a sync."""
     trusted_end = checkpoint.durable_end
     if checkpoint.corrupt_at is not None:
         trusted_end = min(trusted_end, checkpoint.corrupt_at)
@@ -500,7 +539,7 @@ def _verify(
         last.discard_torn_tail()
     elif scanned.filler_bytes:
         last.truncate(last.size_bytes)
-    _make_durable(last, max(scanned.durable_seen, checkpoint.durable_end))
+    _rewrite_from(last, max(scanned.durable_seen, checkpoint.durable_end))
     return segments, Recovery(None, verified_bytes, cut_bytes, cut_offset)
 
 
@@ -584,12 +623,11 @@ def _index_valid_batches(segment: Segment, file_size: int, *, may_have_gaps: boo
     return _ScanResult(file_size, None, durable_seen)
 
 
-def _make_durable(segment: Segment, durable_end: int) -> None:
-    """Rewrite in place what may exist only in the page cache, and sync it (rule 40)."""
+def _rewrite_from(segment: Segment, durable_end: int) -> None:
+    """Rewrite in place what may exist only in the page cache, so that the next sync writes it (rule 40)."""
     _, position = segment.entry_before(durable_end)
     while position < segment.size_bytes:
         data = segment.file.read_at(position, min(CHUNK_BYTES, segment.size_bytes - position))
         if segment.file.write_at(position, (data,)) != len(data):
             raise OSError(errno.ENOSPC, "short rewrite", str(segment.path))
         position += len(data)
-    segment.file.sync()

@@ -8,7 +8,7 @@ start completes what a crash has interrupted (`complete`), so that a log never h
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -46,6 +46,11 @@ def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> Non
     change is durable once `complete` has returned. Raises OSError; nothing has changed then.
     """
     files.rename(new, log_directory / f"{new.stem}-{segment_name(next_offset)}{_SUFFIX}")
+
+
+def has_leftovers(names: Iterable[str]) -> bool:
+    """Whether `complete` or `remove_outputs` has anything to do in a log directory with these names."""
+    return any(name.endswith(_SUFFIX) or name.startswith(_OUTPUT) for name in names)
 
 
 def begun(files: Files, log_directory: Path) -> list[Replacement]:

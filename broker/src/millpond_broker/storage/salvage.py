@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -224,9 +224,9 @@ def _list_asides(files: Files, directory: Path) -> list[_AsideSegment]:
     ]
 
 
-def has_asides(files: Files, directory: Path) -> bool:
-    """Whether a log has segments that are set aside. Raises OSError."""
-    return bool(_list_asides(files, directory))
+def has_asides(names: Iterable[str]) -> bool:
+    """Whether a log with these files has segments that are set aside."""
+    return any(map(_ASIDE.fullmatch, names))
 
 
 def aside_files(files: Files, directory: Path) -> list[Path]:

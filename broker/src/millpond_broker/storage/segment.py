@@ -10,7 +10,7 @@ counts as durable, so an invalid batch in a sealed segment is corrupt, never tor
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -66,10 +66,15 @@ def segment_bases(files: Files, directory: Path) -> dict[int, int]:
     """Return the base offsets of the segment files on disk in ascending order, with the sizes of the
     files.
     """
+    return bases_among(files.list(directory))
+
+
+def bases_among(names: Mapping[str, int]) -> dict[int, int]:
+    """As `segment_bases`, from a listing of the directory."""
     return dict(
         sorted(
             (int(name.removesuffix(LOG_SUFFIX)), size)
-            for name, size in files.list(directory).items()
+            for name, size in names.items()
             if _LOG_NAME.fullmatch(name)
         )
     )

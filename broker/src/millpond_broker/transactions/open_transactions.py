@@ -163,7 +163,7 @@ class OpenTransactions:
         return sorted(self._known.values(), key=lambda found: found.since)
 
     def _open_in_led_partitions(self) -> Iterator[tuple[Partition, Transaction, int]]:
-        for partition in self._partitions:
+        for partition in self._partitions.active:
             log = partition.log
             if log is None or partition.leader is None or not log.producers.transactions.open:
                 continue

@@ -159,7 +159,7 @@ class ControlFact(_message.Message):
     def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class ControlBeat(_message.Message):
-    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached", "disk", "room")
+    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock", "logs", "unreached", "disk", "room", "withdrawn_logs", "logs_base_version", "logs_version")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -171,6 +171,9 @@ class ControlBeat(_message.Message):
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWN_LOGS_FIELD_NUMBER: _ClassVar[int]
+    LOGS_BASE_VERSION_FIELD_NUMBER: _ClassVar[int]
+    LOGS_VERSION_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     broker_epoch: int
     applied_index: int
@@ -182,7 +185,18 @@ class ControlBeat(_message.Message):
     unreached: _containers.RepeatedScalarFieldContainer[int]
     disk: ControlDisk
     room: ControlRoom
-    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ..., disk: _Optional[_Union[ControlDisk, _Mapping]] = ..., room: _Optional[_Union[ControlRoom, _Mapping]] = ...) -> None: ...
+    withdrawn_logs: _containers.RepeatedCompositeFieldContainer[ControlLogKey]
+    logs_base_version: int
+    logs_version: int
+    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ..., logs: _Optional[_Iterable[_Union[ControlLog, _Mapping]]] = ..., unreached: _Optional[_Iterable[int]] = ..., disk: _Optional[_Union[ControlDisk, _Mapping]] = ..., room: _Optional[_Union[ControlRoom, _Mapping]] = ..., withdrawn_logs: _Optional[_Iterable[_Union[ControlLogKey, _Mapping]]] = ..., logs_base_version: _Optional[int] = ..., logs_version: _Optional[int] = ...) -> None: ...
+
+class ControlLogKey(_message.Message):
+    __slots__ = ("topic_id", "partition")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ...) -> None: ...
 
 class ControlRoom(_message.Message):
     __slots__ = ("free_bytes", "used_bytes", "largest", "trouble")
@@ -271,7 +285,7 @@ class ControlTime(_message.Message):
     def __init__(self, now_ms: _Optional[int] = ..., is_confirmed: bool = ..., held_ms: _Optional[int] = ...) -> None: ...
 
 class ControlBeaten(_message.Message):
-    __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs", "time", "disks")
+    __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs", "time", "disks", "logs_version")
     HEARD_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -280,6 +294,7 @@ class ControlBeaten(_message.Message):
     DIFFERS_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     DISKS_FIELD_NUMBER: _ClassVar[int]
+    LOGS_VERSION_FIELD_NUMBER: _ClassVar[int]
     heard: ControlHeard
     controller_epoch: int
     version: int
@@ -288,7 +303,8 @@ class ControlBeaten(_message.Message):
     differs: bool
     time: ControlTime
     disks: _containers.RepeatedCompositeFieldContainer[ControlDisk]
-    def __init__(self, heard: _Optional[_Union[ControlHeard, str]] = ..., controller_epoch: _Optional[int] = ..., version: _Optional[int] = ..., leader: _Optional[int] = ..., everywhere: _Optional[int] = ..., differs: bool = ..., time: _Optional[_Union[ControlTime, _Mapping]] = ..., disks: _Optional[_Iterable[_Union[ControlDisk, _Mapping]]] = ...) -> None: ...
+    logs_version: int
+    def __init__(self, heard: _Optional[_Union[ControlHeard, str]] = ..., controller_epoch: _Optional[int] = ..., version: _Optional[int] = ..., leader: _Optional[int] = ..., everywhere: _Optional[int] = ..., differs: bool = ..., time: _Optional[_Union[ControlTime, _Mapping]] = ..., disks: _Optional[_Iterable[_Union[ControlDisk, _Mapping]]] = ..., logs_version: _Optional[int] = ...) -> None: ...
 
 class ControlWho(_message.Message):
     __slots__ = ()

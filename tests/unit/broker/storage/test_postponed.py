@@ -32,6 +32,13 @@ def commit(files, log):
     log.note_written()
 
 
+def commit_and_checkpoint(files, log):
+    commit(files, log)
+    log.note_high_watermark(log.durable_end)
+    log.checkpoint()
+    log.postponed.catch_up()
+
+
 def restarted_and_elected_twice(files):
     log = open_log(files, OPTIONS)
     fill(log, 2, epoch=1)
@@ -44,19 +51,19 @@ def restarted_and_elected_twice(files):
 
 
 def test_another_thread_writes_what_the_appends_have_left():
-    commit(files := disk(), restarted_and_elected_twice(files))
+    commit_and_checkpoint(files := disk(), restarted_and_elected_twice(files))
     files.crash()
     assert stored_epochs(files, DIRECTORY).entries() == EPOCHS
     assert Checkpoint.read(files, DIRECTORY).clean is None
 
 
 @pytest.mark.parametrize("how", ["kill", "crash"])
-@pytest.mark.parametrize("operations", range(13))
+@pytest.mark.parametrize("operations", range(18))
 def test_a_start_has_the_epochs_of_all_batches_wherever_the_sync_was_interrupted(operations, how):
     log = restarted_and_elected_twice(files := disk(operations))
     files.crash_after(operations)
     with suppress(SimulatedCrash):
-        commit(files, log)
+        commit_and_checkpoint(files, log)
     getattr(files, how)()
     log = open_log(files, OPTIONS)
     assert log.log_end == 6 or how == "crash"
@@ -107,7 +114,7 @@ def test_a_log_whose_epochs_found_no_room_still_opens_and_is_cut_and_trimmed():
     for epoch in range(1, 90):  # their file outgrows a sector
         fill(log, 1, epoch=epoch)
         if epoch == 10:
-            commit(files, log)
+            commit_and_checkpoint(files, log)
     files.capacity_bytes = sum(files.list(DIRECTORY).values())
     commit(files, log)
     files.crash()

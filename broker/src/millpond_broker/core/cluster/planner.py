@@ -54,8 +54,8 @@ from millpond_broker.core.metadata.replicas import recovery_candidates, running
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topics import EPOCH_MAX
 
-CHANGES_MAX: Final = 5000
-"""The number of partition changes in one command, which must fit into one entry of the log."""
+CHANGES_MAX: Final = 500
+"""The number of partition changes in one command. A voter sends no heartbeats while it applies a command."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -388,7 +388,7 @@ def _log_reports(inputs: _PlanInput, topic: TopicImage, number: int) -> dict[int
     for member in partition.replicas:
         if member not in inputs.alive:
             continue
-        report = inputs.live[member].logs.get((topic.topic_id, number))
+        report = inputs.live[member].logs.reports.get((topic.topic_id, number))
         if report is not None and report.partition_epoch == partition.partition_epoch:
             reports[member] = report
     return reports
@@ -413,7 +413,7 @@ def _choose_by_comparison(inputs: _PlanInput, topic: TopicImage, number: int) ->
         return None
 
     has_needed_reports = is_complete(partition, reports)
-    first_report_ms = min(inputs.live[member].reported_at_ms[reports[member]] for member in eligible)
+    first_report_ms = min(inputs.live[member].logs.arrived_ms[topic.topic_id, number] for member in eligible)
     # Running replicas that do not report have damaged logs too, and waiting long for them is of no use.
     are_others_damaged = is_repaired and inputs.alive.issuperset(partition.replicas)
     awaits_absent_log = not has_needed_reports and not are_others_damaged

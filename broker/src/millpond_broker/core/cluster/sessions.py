@@ -24,12 +24,13 @@ from millpond_broker.core.cluster.clocks import (
     agreed_time,
     cluster_time,
 )
-from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.disk_latency import DiskReport
+from millpond_broker.core.cluster.log_reports import LogChanges, ReportedLogs
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.replicas import members
+from millpond_broker.core.metadata.topic_changes import tally
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +48,9 @@ class SessionOptions:
     brokers, and would take those that it keeps waiting for dead."""
     handshakes_ms: int = 10
     """For the same reason, a probe may take this much longer for each broker beyond `few_brokers`."""
+    replicas_per_ms: int = 4
+    """A probe may also take 1 ms longer for this many replicas on the fullest broker. Thousands of replicas
+    keep a broker busy after a failover, and fencing it by mistake would cause another."""
     tick_ms: int = 100
     """The interval at which `tick` is called, unless `Sessions.request_pause` allows a longer one."""
     calm_ms: int = 1_000
@@ -73,8 +77,8 @@ class Heartbeat:
     """How far behind the broker's event loop is. A heartbeat with a lag of a whole session is ignored."""
     clock: ClockReport | None = None
     """None from brokers of versions that compare no clocks."""
-    logs: tuple[LogReport, ...] = ()
-    """Its logs of the partitions that have unverified members (rule 50)."""
+    logs: LogChanges = field(default_factory=LogChanges)
+    """What has changed in its logs of the partitions that have unverified members (rule 50)."""
     unreached: tuple[int, ...] = ()
     """The brokers to which it cannot connect as a follower (rule 51)."""
     disk: DiskReport | None = None
@@ -112,10 +116,7 @@ class BrokerSession:
     """The broker's clock, shifted back to time 0 of the controller's monotonic clock. So `later(now_ms)`
     gives the clocks of all sessions at the same instant.
     """
-    logs: Mapping[tuple[bytes, int], LogReport] = field(default_factory=dict)
-    """The broker's latest reports of its logs, by topic id and partition."""
-    reported_at_ms: Mapping[LogReport, int] = field(default_factory=dict)
-    """When each of these reports first arrived."""
+    logs: ReportedLogs = field(default_factory=ReportedLogs)
     unreached: tuple[int, ...] = ()
     disk: DiskReport | None = None
     room: Room | None = None
@@ -197,6 +198,7 @@ class Sessions:
         """How long a probe of a broker nearby may take."""
         options = self._options
         more_ms = options.handshakes_ms * max(0, len(self._known) - options.few_brokers)
+        more_ms += self._replicas_max // options.replicas_per_ms
         return options.probe_ms + min(more_ms, options.session_ms // 2)
 
     def claimed(self, now_ms: int) -> tuple[Probe, ...]:
@@ -214,6 +216,7 @@ class Sessions:
         its registration must send a heartbeat first.
         """
         self._advance_clock(now_ms)
+        self._replicas_max = max(tally(image).held.values(), default=0)
         self._known = {key: known for key, known in self._known.items() if key in image.brokers}
         for broker_id, broker in image.brokers.items():
             known = self._known.get(broker_id)
@@ -245,8 +248,7 @@ class Sessions:
             feature_level=heartbeat.feature_level,
             is_heard=True,
             clock=heartbeat.clock and heartbeat.clock.later(-now_ms),
-            logs={(report.topic_id, report.partition): report for report in heartbeat.logs},
-            reported_at_ms={report: session.reported_at_ms.get(report, now_ms) for report in heartbeat.logs},
+            logs=session.logs.after(heartbeat.logs, now_ms),
             unreached=heartbeat.unreached,
             disk=heartbeat.disk,
             room=heartbeat.room,

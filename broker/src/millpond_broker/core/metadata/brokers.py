@@ -243,7 +243,7 @@ def _with_reported_losses(
         new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
         return as_one_change(old, new)
 
-    return map_partitions(image, broker_id, change)
+    return map_partitions(image, broker_id, change, special=reports)
 
 
 def fence_broker(image: MetadataImage, index: int, command: FenceBroker) -> tuple[MetadataImage, Applied]:

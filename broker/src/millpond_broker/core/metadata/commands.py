@@ -67,7 +67,7 @@ next one. What each level adds:
 - 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
 - 24: data directories record the level, so that older versions refuse them; replication messages have rows;
   group members' hosts; an issuer's `match_client_id`.
-- 25: nothing yet.
+- 25: heartbeats carry only the log reports that have changed.
 """
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
@@ -200,6 +200,8 @@ DEBEZIUM_LEVEL: Final = 20
 """The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
 ROWS_LEVEL: Final = 24
 """The feature level from which one replication message carries many partitions (rule 38)."""
+LOG_CHANGES_LEVEL: Final = 25
+"""The feature level from which a heartbeat carries only the log reports that have changed (rule 50)."""
 MEMBER_HOSTS_LEVEL: Final = 24
 """The feature level from which a consumer group stores the host and process id of each member."""
 GROUP_NAMES_LEVEL: Final = 9

@@ -7,7 +7,7 @@ module checks, and `partition_transitions` determines the new state of each part
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 from typing import Protocol, TypeVar
 
@@ -302,16 +302,31 @@ def current_incarnation(image: MetadataImage, broker_id: int, broker_epoch: int)
 
 
 def map_partitions(
-    image: MetadataImage, broker_id: int, change: Callable[[TopicImage, int, PartitionImage], PartitionImage]
+    image: MetadataImage,
+    broker_id: int,
+    change: Callable[[TopicImage, int, PartitionImage], PartitionImage],
+    special: Container[tuple[bytes, int]] = (),
 ) -> MetadataImage:
     """Return the image with `change` applied to each partition that has a replica on the broker.
 
     `change` takes the topic, the partition's number and its state. Unchanged topics stay the same objects.
+
+    A topic's partitions have few different states, so `change` is called once for each. Its result may depend
+    on the number only for the `special` partitions, which are given by topic ID and number.
     """
-    changed = {
-        topic.topic_id: {number: change(topic, number, topic.partitions[number]) for number in numbers}
-        for topic, numbers in held_by(image, broker_id)
-    }
+    changed: dict[bytes, dict[int, PartitionImage]] = {}
+    for topic, numbers in held_by(image, broker_id):
+        states = changed[topic.topic_id] = {}
+        results: dict[PartitionImage, PartitionImage | None] = {}  # None: unchanged
+        for number in numbers:
+            old = topic.partitions[number]
+            if (topic.topic_id, number) in special:
+                states[number] = change(topic, number, old)
+                continue
+            if old not in results:
+                new = change(topic, number, old)
+                results[old] = None if new is old else new
+            states[number] = results[old] or old
     return _with_partition_states(image, changed)
 
 

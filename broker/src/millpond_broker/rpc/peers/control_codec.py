@@ -15,6 +15,7 @@ from millpond.wire.errors import ErrorCode, InternalError
 from millpond_broker.core.cluster.clocks import ClockReport
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.disk_latency import DiskReport
+from millpond_broker.core.cluster.log_reports import Key, LogChanges
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag
@@ -178,6 +179,7 @@ _CLOCK: Final = Mapper().conversion(ClockReport, pb.ControlClock.DESCRIPTOR)
 _ROOM: Final = Mapper().conversion(Room, pb.ControlRoom.DESCRIPTOR)
 _DISK: Final = Mapper().conversion(DiskReport, pb.ControlDisk.DESCRIPTOR)
 _LOG: Final = Mapper().conversion(LogReport, pb.ControlLog.DESCRIPTOR)
+_LOG_KEY: Final = Mapper().conversion(Key, pb.ControlLogKey.DESCRIPTOR)
 
 
 def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
@@ -190,7 +192,10 @@ def _encode_heartbeat(m: HeartbeatRequest) -> pb.ControlBeat:
         loop_lag_ms=h.loop_lag_ms,
         digest=m.digest,
         clock=None if h.clock is None else _CLOCK.encode(h.clock),
-        logs=map(_LOG.encode, h.logs),
+        logs=map(_LOG.encode, h.logs.reports),
+        withdrawn_logs=map(_LOG_KEY.encode, h.logs.withdrawn),
+        logs_base_version=h.logs.base_version,
+        logs_version=h.logs.version,
         unreached=h.unreached,
         disk=None if h.disk is None else _DISK.encode(h.disk),
         room=None if h.room is None else _ROOM.encode(h.room),
@@ -205,7 +210,12 @@ def _decode_heartbeat(m: pb.ControlBeat) -> HeartbeatRequest:
         feature_level=m.feature_level,
         loop_lag_ms=m.loop_lag_ms,
         clock=_CLOCK.decode(m.clock) if m.HasField("clock") else None,
-        logs=tuple(map(_LOG.decode, m.logs)),
+        logs=LogChanges(
+            reports=tuple(map(_LOG.decode, m.logs)),
+            withdrawn=tuple(map(_LOG_KEY.decode, m.withdrawn_logs)),
+            base_version=m.logs_base_version,
+            version=m.logs_version,
+        ),
         unreached=tuple(m.unreached),
         disk=_DISK.decode(m.disk) if m.HasField("disk") else None,
         room=_ROOM.decode(m.room) if m.HasField("room") else None,
