@@ -25,14 +25,15 @@ from tests.support.builders.storage import get
 from tests.support.seeds import seeds
 
 SURVIVORS = (4, 5)
+DIVERGED_SEEDS = (7, 36)
 COMPACTED = {"cleanup_policy": "compact", "segment_bytes": "4096", "compaction_dirty_percent": "1"}
 
 
-async def lose_majority(world, client, *, power=False):
+async def lose_majority(world, client, *, power=False, survivors=SURVIVORS):
     for host in world.hosts.values():
         host.kill(power=power)
     await client.close()
-    return Disaster(world, SURVIVORS)
+    return Disaster(world, survivors)
 
 
 def isolate(world, broker_id, *, is_cut=True):
@@ -57,20 +58,21 @@ class History:
         self.acknowledged = {}
         """By value: the partition's name, the offset and the key."""
         self.trimmed_to = {}
+        self.is_over = False
 
-    async def write(self, topic):
-        async with self.client.producer(compression="none") as producer:
-            while True:
+    async def write(self, topic, partition):
+        async with self.client.producer(compression="none", delivery_timeout=2) as producer:
+            while not self.is_over:
                 key, value = b"%d" % self.random.randrange(12), b"<%07d>" % next(self.numbers)
                 with suppress(MillpondError):
-                    ack = await producer.send(topic, value + bytes(500), key=key, timeout=2)
+                    ack = await producer.send(topic, value + bytes(500), key=key, partition=partition)
                     self.acknowledged[value] = f"{topic}-{ack.partition}", ack.offset, key
-                await asyncio.sleep(self.random.uniform(0, 0.2))
+                await asyncio.sleep(self.random.uniform(0, 0.4))
 
     async def disturb(self, brokers):
         random, admin = self.random, self.client.admin
         host, partition = self.world.hosts[random.choice(brokers)], random.randrange(4)
-        kind = random.choice(("kill", "kill", "isolate", "move", "trim"))
+        kind = random.choice(("kill", "isolate", "isolate", "move", "trim"))
         if kind == "kill":
             host.kill(power=random.random() < 0.5)
         elif kind == "isolate":
@@ -84,14 +86,15 @@ class History:
                     end = max((at for it, at, _ in self.acknowledged.values() if it == name), default=0) + 1
                     self.trimmed_to[name] = end
                     await admin.trim_topic("orders", before=end, partition=partition)
-        await asyncio.sleep(random.uniform(0.1, 6))
+        await asyncio.sleep(random.uniform(0.1, 8))
         return host
 
     async def run(self):
         """Return when the disaster is due."""
         await self.client.admin.create_topic("orders", partitions=4, replicas=3)
-        await self.client.admin.create_topic("table", partitions=2, replicas=3, config=COMPACTED)
-        writers = [asyncio.create_task(self.write(topic)) for topic in ("orders", "orders", "table")]
+        await self.client.admin.create_topic("table", partitions=1, replicas=3, config=COMPACTED)
+        partitions = [("table", 0), *(("orders", number) for number in range(4))]
+        writers = [asyncio.create_task(self.write(*each)) for each in partitions]
         brokers = list(self.world.hosts)
         await asyncio.sleep(self.random.uniform(0.5, 2))
         for left in reversed(range(self.random.randrange(6))):
@@ -99,26 +102,26 @@ class History:
                 self.world.hosts[VOTER].kill(power=self.random.random() < 0.5)
                 brokers.remove(VOTER)
             host = await self.disturb(brokers)
-            if left or self.random.random() < 0.5:
+            if left or self.random.random() < 0.3:
                 isolate(self.world, host.broker_id, is_cut=False)
                 host.start()
                 await asyncio.sleep(self.random.uniform(0, 4))
         for host in self.world.hosts.values():
             host.kill(power=self.random.random() < 0.5)
-        await asyncio.sleep(1)  # for the last acknowledgements
-        for writer in writers:
-            writer.cancel()
-        await asyncio.wait(writers)
+        self.is_over = True
+        await asyncio.gather(*writers)
 
     async def missing(self, client):
-        """Return the acknowledged values that can no longer be read, and that nothing has deleted."""
+        """Return the acknowledged values that are not at their offsets although nothing has deleted them,
+        each with its partition and whether it is at another offset.
+        """
         async with client.consumer("orders", "table", stop="end") as consumer:
             records = [record async for record in consumer]
         read = {it.value[:9]: (f"{it.topic}-{it.partition}", it.offset, it.key) for it in records}
         assert len(read) == len(records), "no record is duplicated"
         latest = {it.key: it.offset for it in records if it.topic == "table"}
         return {
-            value: name
+            value: (name, value in read)
             for value, (name, offset, key) in self.acknowledged.items()
             if read.get(value) != (name, offset, key)
             and offset >= self.trimmed_to.get(name, 0)
@@ -127,15 +130,17 @@ class History:
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("seed", seeds(8, in_search=200))
+@pytest.mark.parametrize("seed", [*seeds(6, in_search=200), *DIVERGED_SEEDS])
 def test_an_acknowledged_record_that_has_survived_is_kept_or_its_partition_is_reported(seed):
     async def story(world, client):
         history = History(world, client, seed)
         await history.run()
-        disaster = await lose_majority(world, client)
+        survivors = history.random.choice((SURVIVORS, SURVIVORS, SURVIVORS[:1]))
+        disaster = await lose_majority(world, client, survivors=survivors)
         has_latest_metadata = disaster.image.topics == world.image.topics
-        disks = [world.hosts[each].disk for each in (VOTER, *SURVIVORS)]
+        disks = [world.hosts[each].disk for each in (VOTER, *survivors)]
         survived = b"".join(content or b"" for disk in disks for _, content in files_below(disk, DATA_DIR))
+        assert not history.acknowledged or any(value in survived for value in history.acknowledged)
         await disaster.take_over(is_dry_run=True)
         listed = disaster.listed
         if listed:
@@ -148,8 +153,10 @@ def test_an_acknowledged_record_that_has_survived_is_kept_or_its_partition_is_re
             history.random.choice((disaster.disk.crash, disaster.disk.kill))()
         await disaster.take_over(loses_records=bool(listed))
         async with await disaster.serve() as reader:
-            for value, name in (await history.missing(reader)).items():
-                if has_latest_metadata or value in survived:
+            for value, (name, is_elsewhere) in (await history.missing(reader)).items():
+                # A deposed leader may have only an earlier attempt of the send, at another offset.
+                has_survived = value in survived and not is_elsewhere
+                if has_latest_metadata or has_survived:
                     assert name in listed, f"{value} was lost silently: {disaster.report}"
             async with reader.producer() as producer:
                 for partition in range(4):
