@@ -25,7 +25,7 @@ from tests.support.builders.storage import get
 from tests.support.seeds import seeds
 
 SURVIVORS = (4, 5)
-DIVERGED_SEEDS = (7, 36)
+DIVERGED_SEEDS = (36, 38)
 COMPACTED = {"cleanup_policy": "compact", "segment_bytes": "4096", "compaction_dirty_percent": "1"}
 
 
@@ -39,6 +39,11 @@ async def lose_majority(world, client, *, power=False, survivors=SURVIVORS):
 def isolate(world, broker_id, *, is_cut=True):
     for other in world.hosts.keys() - {broker_id}:
         world.network.link(broker_id, other).is_cut = world.network.link(other, broker_id).is_cut = is_cut
+
+
+def journal_every_write(monkeypatch):
+    monkeypatch.setattr(group_sync, "OWN_SYNCS_MAX", 0)
+    monkeypatch.setattr(group_sync, "JOURNAL_LOGS_MIN", 1)
 
 
 def segments(disk):
@@ -131,13 +136,21 @@ class History:
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", [*seeds(6, in_search=200), *DIVERGED_SEEDS])
-def test_an_acknowledged_record_that_has_survived_is_kept_or_its_partition_is_reported(seed):
+def test_an_acknowledged_record_that_has_survived_is_kept_or_its_partition_is_reported(seed, monkeypatch):
+    if seed % 2:
+        journal_every_write(monkeypatch)
+
     async def story(world, client):
         history = History(world, client, seed)
         await history.run()
         survivors = history.random.choice((SURVIVORS, SURVIVORS, SURVIVORS[:1]))
         disaster = await lose_majority(world, client, survivors=survivors)
         has_latest_metadata = disaster.image.topics == world.image.topics
+        last_states = {
+            f"{it.name}-{number}": state
+            for it in world.image.topics.values()
+            for number, state in enumerate(it.partitions)
+        }
         disks = [world.hosts[each].disk for each in (VOTER, *survivors)]
         survived = b"".join(content or b"" for disk in disks for _, content in files_below(disk, DATA_DIR))
         assert not history.acknowledged or any(value in survived for value in history.acknowledged)
@@ -158,6 +171,8 @@ def test_an_acknowledged_record_that_has_survived_is_kept_or_its_partition_is_re
                 has_survived = value in survived and not is_elsewhere
                 if has_latest_metadata or has_survived:
                     assert name in listed, f"{value} was lost silently: {disaster.report}"
+                if has_survived:
+                    assert last_states[name].leader_epoch > 0, "only an election lets logs diverge"
             async with reader.producer() as producer:
                 for partition in range(4):
                     await producer.send("orders", b"new", partition=partition)
@@ -267,8 +282,7 @@ def test_a_directory_that_is_missing_in_use_or_foreign_is_rejected_before_anythi
 
 
 def test_records_that_only_a_survivors_journal_has_are_imported(monkeypatch):
-    monkeypatch.setattr(group_sync, "OWN_SYNCS_MAX", 0)
-    monkeypatch.setattr(group_sync, "JOURNAL_LOGS_MIN", 1)
+    journal_every_write(monkeypatch)
 
     async def story(world, client):
         await create(world, client, "orders", (4, 2, 3))
