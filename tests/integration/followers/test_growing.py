@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import tomllib
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 import millpond
+from millpond._local.ports import free_ports
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
@@ -68,6 +70,27 @@ async def test_a_broker_alone_becomes_the_first_of_three_voters(lone: tuple[Path
         assert not load.failures
         await load.audit(cluster.bootstrap)
     async with LocalCluster(brokers=3, data_dir=directory) as cluster:  # with all three in `cluster.voters`
+        await load.audit(cluster.bootstrap)
+
+
+async def test_each_voter_moves_to_another_address_and_the_cluster_survives_a_failure(tmp_path: Path) -> None:
+    load = Load("t", range(PARTITIONS))
+    async with LocalCluster(brokers=3, data_dir=tmp_path) as cluster, cluster.client(timeout=30) as client:
+        await client.admin.create_topic("t", partitions=PARTITIONS)
+        async with load.running(client):
+            for broker, port in enumerate(free_ports(3)):
+                await cluster.aio.stop(broker)
+                path = tmp_path / f"broker-{broker + 1}" / "broker.toml"
+                text = path.read_text()
+                path.write_text(
+                    text.replace(tomllib.loads(text)["cluster"]["peer_listen"], f"127.0.0.1:{port}")
+                )
+                await cluster.aio.restart(broker)
+                await healed(client)
+            cluster.kill(await controller_of(client) - 1)
+            await load.progress(timeout=15)
+            await client.admin.create_topic("after", partitions=1, replicas=2)
+        assert not load.failures
         await load.audit(cluster.bootstrap)
 
 

@@ -227,18 +227,6 @@ def test_a_cluster_gets_voters_loses_a_broker_and_balances_itself(start) -> None
     assert admin.balance().on
 
 
-def test_a_voter_is_replaced_by_a_broker_at_another_address(start) -> None:
-    operator = start(brokers=4, voters=3)
-    operator.topic("orders", b"first")
-    operator.follow(recipe("scaling.md", "--without 3"))
-    operator.cluster.stop(2)
-    assert operator.client.admin.status().tolerance.writes == 1
-    operator.cluster.kill(0)
-    block_until(lambda: operator.client.admin.status(brief=True).brokers[0].state == "fenced")
-    operator.send("orders", b"second")
-    assert operator.values("orders") == [b"first", b"second"]
-
-
 def test_the_replication_factor_of_one_topic_and_then_of_all_is_raised(start) -> None:
     operator = start(brokers=3)
     admin = operator.client.admin

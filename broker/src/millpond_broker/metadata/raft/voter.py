@@ -232,7 +232,14 @@ class Voter:
         """
         # If a voter was the only one at first, the log does not contain its address.
         in_log = {voter.broker_id: voter.address for voter in self._voters.values() if voter.address}
-        addresses = {**self._configured, **self._heard_addresses, **in_log}
+        # A voter that has moved registers its new address, which replaces the one that it was added with.
+        registered = {
+            voter.broker_id: broker.peer_address
+            for voter in self._voters.values()
+            if (broker := self._image.brokers.get(voter.broker_id)) is not None
+            if broker.directory_id == voter.directory_id and broker.peer_address and voter.address
+        }
+        addresses = {**self._configured, **self._heard_addresses, **in_log, **registered}
         addresses.pop(self._broker_id, None)
         return addresses
 
