@@ -246,6 +246,7 @@ def test_a_run_that_has_ended_by_a_wrong_clock_overlaps_no_later_run():
 
         async def tick():
             await enqueue_run(shop.jobs, shop.call("unique"), "sweep", shop.jobs.port.now_ms())
+            await asyncio.sleep(2)  # a worker's poll may end before the job's owner has queued it
             await shop.work()
 
         for wrong_days in (30, -30):
