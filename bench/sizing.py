@@ -1,6 +1,6 @@
 """The figures of the sizing guide: `python -m bench.sizing`.
 
-It derives the brokers' CPU time per request, batch and megabyte from three workloads, and compares what
+It derives the brokers' CPU time per request, batch and megabyte from four workloads, and compares what
 these costs predict for keyed workloads with what those use. One consumer reads everything. It then measures
 idle CPU time, a failover and a restart with few and with many partitions.
 """
@@ -11,6 +11,7 @@ import asyncio
 import os
 import random
 import time
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -18,6 +19,7 @@ from bench.idle import processor_seconds
 from millpond.client import Client
 from millpond.testing import LocalCluster
 from millpond.wire.partitioner import partition_for
+from millpond_broker.storage.log import JOURNALED_BYTES_MAX
 
 SECONDS: Final = 4.0
 CALLS_PER_SECOND: Final = 50
@@ -39,13 +41,14 @@ class Load(NamedTuple):
 class Usage(NamedTuple):
     """What a load causes per second, for all brokers together."""
 
-    requests: float
-    batches: float
-    megabytes: float
+    counts: tuple[float, ...]
+    """One for each of UNITS."""
     cpu_ms: float
 
 
-SINGLE, SPREAD, LARGE = Load(1, 1, 1, 100), Load(1, 30, 60, 100), Load(1, 1, 400, 1000)
+UNITS: Final = ("request", "small batch", "large batch", "MB")
+CALIBRATION: Final = (Load(4, 3, 1, 100), Load(1, 30, 60, 100), Load(1, 6, 180, 1000), Load(1, 1, 600, 1000))
+"""For each of UNITS, a load in which it is the main cost."""
 CHECKED: Final = (Load(2, 12, 10, 1000), Load(4, 6, 5, 200), Load(1, 100, 40, 1000), Load(1, 12, 200, 1000))
 
 
@@ -56,7 +59,7 @@ def cpu_seconds(cluster: LocalCluster) -> float:
 async def run_load(cluster: LocalCluster, client: Client, load: Load) -> Usage:
     topic = await client.admin.create_topic(f"t-{random.getrandbits(32)}", partitions=load.partitions)
     values = [os.urandom(load.record_bytes) for _ in range(load.records_per_call)]
-    calls: list[set[int]] = []  # the partitions of each
+    calls: list[Counter[int]] = []  # for each call, its records by partition
 
     async def produce(number: int) -> None:
         async with client.producer() as producer:
@@ -65,7 +68,7 @@ async def run_load(cluster: LocalCluster, client: Client, load: Load) -> Usage:
                 due = time.monotonic() + 1 / CALLS_PER_SECOND
                 keys = [random.randbytes(8) for _ in values]
                 await producer.send_many(topic.name, values, keys=keys)
-                calls.append({partition_for(key, load.partitions) for key in keys})
+                calls.append(Counter(partition_for(key, load.partitions) for key in keys))
                 await asyncio.sleep(due - time.monotonic())
 
     async def consume() -> None:
@@ -79,30 +82,35 @@ async def run_load(cluster: LocalCluster, client: Client, load: Load) -> Usage:
         calls.clear()
         before = cpu_seconds(cluster)
         await asyncio.sleep(SECONDS)
-        usage = Usage(
-            requests=sum(len({topic.partitions[each].leader for each in call}) for call in calls) / SECONDS,
-            batches=sum(map(len, calls)) / SECONDS,
-            megabytes=len(calls) * load.records_per_call * load.record_bytes / 1e6 / SECONDS,
-            cpu_ms=1000 * (cpu_seconds(cluster) - before) / SECONDS,
-        )
+        cpu_ms = 1000 * (cpu_seconds(cluster) - before) / SECONDS
         for task in tasks:
             task.cancel()
-    return usage
+    requests = sum(len({topic.partitions[each].leader for each in call}) for call in calls)
+    sizes = [records * load.record_bytes for call in calls for records in call.values()]
+    large = sum(size > JOURNALED_BYTES_MAX for size in sizes)
+    counts = (requests, len(sizes) - large, large, sum(sizes) / 1e6)
+    return Usage(tuple(count / SECONDS for count in counts), cpu_ms)
 
 
 async def print_costs(cluster: LocalCluster) -> None:
+    before = cpu_seconds(cluster)
+    await asyncio.sleep(SECONDS)
+    idle_ms = 1000 * (cpu_seconds(cluster) - before) / SECONDS
+    costs_ms = [0.0] * len(UNITS)
+
+    def predict_ms(usage: Usage) -> float:
+        return idle_ms + sum(count * cost for count, cost in zip(usage.counts, costs_ms, strict=True))
+
     async with cluster.client() as client:
-        single, spread, large = [await run_load(cluster, client, load) for load in (SINGLE, SPREAD, LARGE)]
-        single_ms = single.cpu_ms / single.requests  # a request with one small batch
-        megabyte_ms = (large.cpu_ms - large.requests * single_ms) / large.megabytes
-        beyond_single_ms = spread.cpu_ms - spread.requests * single_ms - spread.megabytes * megabyte_ms
-        batch_ms = beyond_single_ms / (spread.batches - spread.requests)
-        request_ms = single_ms - batch_ms
-        print(f"  CPU ms per request {request_ms:.2f}, batch {batch_ms:.2f}, MB {megabyte_ms:.1f}")
+        calibration = [await run_load(cluster, client, load) for load in CALIBRATION]
+        for _ in range(200):  # solves the four equations by Gauss-Seidel iteration
+            for unit, usage in enumerate(calibration):
+                costs_ms[unit] += (usage.cpu_ms - predict_ms(usage)) / usage.counts[unit]
+        costs = ", ".join(f"{unit} {cost:.2f}" for unit, cost in zip(UNITS, costs_ms, strict=True))
+        print(f"  CPU ms per idle second {idle_ms:.0f}, {costs}")
         for load in CHECKED:
-            used = await run_load(cluster, client, load)
-            predicted = used.requests * request_ms + used.batches * batch_ms + used.megabytes * megabyte_ms
-            print(f"  {load}: predicted {predicted:.0f} ms per second, used {used.cpu_ms:.0f}; {used[:3]}")
+            usage = await run_load(cluster, client, load)
+            print(f"  {load}: predicted {predict_ms(usage):.0f} ms per second, used {usage.cpu_ms:.0f}")
 
 
 async def write_to_all(client: Client, topics: Sequence[str]) -> None:
@@ -123,13 +131,13 @@ async def print_by_partitions(cluster: LocalCluster, partitions: int) -> None:
         before = cpu_seconds(cluster)
         await asyncio.sleep(10)
         idle_percent = 100 * (cpu_seconds(cluster) - before) / 10 / 3
-        await cluster.aio.kill(2)
+        cluster.kill(2)
         began = time.monotonic()
         await write_to_all(client, topics)
         failover_s = time.monotonic() - began
         await cluster.aio.restart(2)
         for broker in range(3):
-            await cluster.aio.kill(broker)
+            cluster.kill(broker)
         began = time.monotonic()
         await cluster.aio.restart(0, 1, 2)
         await write_to_all(client, topics)
