@@ -442,6 +442,7 @@ class Log:
         if self.corruption is None or damage.offset < self.corruption.offset:
             self.corruption = Corruption(damage.offset, damage.reason, damage.resumes_at)
             with suppress(OSError):  # storing it is optional: the next read at this offset finds it again
+                self._epochs.save_new()  # a repair compares fetched batches with the stored epochs
                 self._checkpoint.save(corrupt_at=damage.offset)
 
     @contextmanager

@@ -351,3 +351,19 @@ def test_a_log_is_repaired_although_a_crash_came_before_its_epochs_were_stored()
     corrupt(files, 0)
     log = repaired(files, open_log(files, OPTIONS), replica()[0])
     assert (is_damaged(log), log.log_end) == (False, 3)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_damage_in_an_epoch_that_began_after_the_last_checkpoint_is_repaired(*, has_checkpoint: bool) -> None:
+    files, source = disk(), disk()
+    log, other = (open_log(each, replace(OPTIONS, postpones_files=True)) for each in (files, source))
+    for each in log, other:
+        fill(each, 1)
+        sync(each)
+        if has_checkpoint:
+            each.note_high_watermark(1)
+            each.checkpoint()
+        each.append([batch(bytes(VALUE_BYTES)), batch(bytes(VALUE_BYTES))], EPOCH + 1)
+        sync(each)
+    corrupt(files, 1)
+    assert read(repaired(files, log, source), 0) == read(other, 0)
