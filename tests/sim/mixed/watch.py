@@ -19,6 +19,8 @@ from millpond.wire.names import is_reserved_name
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.apply import TopicImage
 from millpond_broker.replication.partition import Partition
+from millpond_broker.storage import missing
+from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.log import Log as StoredLog
 from tests.sim.cluster.invariants import Invariants
 from tests.sim.cluster.process import BrokerHost
@@ -59,13 +61,21 @@ class Watch:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """While it lasts, logs tell what they append, trim and clean."""
+        """While it lasts, logs tell what they append, lose, trim and clean."""
         put, trim, note_cleaned = StoredLog._write_batches, StoredLog.trim, StoredLog.note_cleaned
+        note_lost = missing._note_lost
 
         def putting(log: StoredLog, headers: Sequence[BatchHeader], buffers: Any, *rest: Any) -> None:
             put(log, headers, buffers, *rest)
             if self._is_watched and not is_reserved_name(log.directory.name):
                 self._put(log, headers, b"".join(buffers))
+
+        def losing(inventory: Inventory, log: StoredLog, lost: LostRange) -> None:
+            note_lost(inventory, log, lost)
+            if self._is_watched:  # the high watermark will pass these batches, but they are never committed
+                batches = self._appended.get((self._broker_id, log.directory.name), [])
+                offsets = range(lost.first_offset, lost.next_offset)
+                batches[:] = [each for each in batches if each.header.base_offset not in offsets]
 
         def trimming(log: StoredLog, log_start: int) -> None:
             if self._is_watched and log_start > log.log_start:
@@ -78,7 +88,10 @@ class Watch:
                 if report.records_removed and self.counts_compaction and topic.id.hex() in log.directory.name:
                     topic.features.add("compaction")
 
-        with patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned):
+        with (
+            patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned),
+            patch.object(missing, "_note_lost", losing),
+        ):
             yield
 
     def stop(self) -> None:
