@@ -243,8 +243,9 @@ def test_nothing_is_imported_by_a_dry_run_or_without_room_and_a_disk_that_fills_
     async def story(world, client):
         disaster = await behind_and_absent(world, client)
         disk = disaster.disk
-        before = segments(disk)
+        before, all_files = segments(disk), dict(files_below(disk, DATA_DIR))
         await disaster.take_over(is_dry_run=True)
+        assert dict(files_below(disk, DATA_DIR)) == all_files
         disk.capacity_bytes = importing.SPARE_BYTES
         with pytest.raises(InvalidRequest):
             await disaster.take_over()

@@ -32,6 +32,7 @@ from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
 from millpond_broker.access.admin_token import read_first_token
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.cluster.own_address import watch_own_address
+from millpond_broker.cluster.survivors import check_paths
 from millpond_broker.cluster.takeover import Alone, DryRunEnded
 from millpond_broker.config import Config, load
 from millpond_broker.config.address import Address
@@ -190,6 +191,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     files = WatchedFiles(OsFiles(freeing), _descriptors_max())
     tls = _tls_setup(config)
     setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers, alone)
+    if alone is not None:
+        check_paths(files, config.broker.data_dir, alone.survivors)
     broker = assemble(
         config,
         files,

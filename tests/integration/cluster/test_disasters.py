@@ -105,7 +105,7 @@ async def test_an_empty_directory_does_not_take_the_id_of_a_broker_that_runs(tmp
 
 async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
     dry_run, alone, *regrowing = runbook(
-        {"--with /mnt/b4 /mnt/b5": "", "voter 4": "voter 2", "voter 5": "voter 3"}
+        {"--with /mnt/b4/data /mnt/b5/data": "", "voter 4": "voter 2", "voter 5": "voter 3"}
     )
     async with LocalCluster(brokers=3) as cluster:
         async with cluster.client(timeout=60.0) as client:
@@ -166,7 +166,7 @@ async def test_the_runbook_keeps_the_records_of_the_brokers_that_did_not_vote(tm
             async with client.consumer("orders", group="readers", stop="end") as consumer:
                 assert len([record async for record in consumer]) == len(VALUES)
         old = [home(cluster, broker) / "data" for broker in (4, 5)]
-        dry_run, alone, *regrowing = runbook({"/mnt/b4": str(old[0]), "/mnt/b5": str(old[1])})
+        dry_run, alone, *regrowing = runbook({"/mnt/b4/data": str(old[0]), "/mnt/b5/data": str(old[1])})
         for broker in 1, 2, 3, 4:
             cluster.kill(broker - 1)
         shutil.copytree(old[1], tmp_path / "copy")  # a copy is not locked
@@ -178,7 +178,7 @@ async def test_the_runbook_keeps_the_records_of_the_brokers_that_did_not_vote(tm
         before = [contents(directory) for directory in (*old, linked)]
 
         twice = await millpond([*alone, str(old[0])], home(cluster, 1))
-        assert (twice.returncode, "was read already" in twice.stderr) == (1, True)
+        assert (twice.returncode, "named twice" in twice.stderr) == (1, True)
         assert (await millpond(dry_run, home(cluster, 1))).returncode == 0
         with started_with(cluster, 1, alone[alone.index("--alone") :]):
             await cluster.aio.restart(0)

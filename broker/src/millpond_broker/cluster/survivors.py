@@ -5,12 +5,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import (
     CorruptBatch,
+    DirectoryInUse,
     InvalidRequest,
     NotADataDirectory,
     StorageFailed,
@@ -59,10 +61,14 @@ class Survivor:
         files = Overlay(base)
         record = read_cluster_record(files, path)
         if record is None:
-            raise NotADataDirectory(path=str(path), reason="no broker of a cluster has used it")
+            reason = "no broker of a cluster has used it; name the directory that has the file identity"
+            raise NotADataDirectory(path=str(path), reason=reason)
         if record.cluster_id != image.cluster_id:
             raise InvalidRequest(reason=f"{path} belongs to another cluster, {record.cluster_id.hex()}")
-        directory = DataDirectory.open(files, path, role="broker", new_id="")
+        try:
+            directory = DataDirectory.open(files, path, role="broker", new_id="")
+        except DirectoryInUse:
+            raise DirectoryInUse(path=str(path), holder="a running broker; stop it first") from None
         try:
             finish_import(files, directory)
             return cls(files, directory, image)
@@ -151,6 +157,22 @@ class Survey:
             (topic_id, number): choose(self.image.topics[topic_id].partitions[number], copies)
             for (topic_id, number), copies in self._copies.items()
         }
+
+
+def check_paths(files: Files, own: Path, others: Sequence[Path]) -> None:
+    """Check the directories of a takeover before any is opened or created. Raises NotADataDirectory,
+    InvalidRequest, OSError.
+    """
+    named = {own.resolve(): "is this broker's own directory; leave it out of --with"}
+    for path in own, *others:
+        if not files.exists(path):
+            raise NotADataDirectory(path=str(path), reason="it does not exist")
+        if not files.list(path):
+            raise NotADataDirectory(path=str(path), reason="it is empty; check that the disk is mounted")
+    for path in others:
+        if (real_path := path.resolve()) in named:
+            raise InvalidRequest(reason=f"{path} {named[real_path]}")
+        named[real_path] = "is named twice in --with"
 
 
 def logs_in(files: Files, directory: DataDirectory) -> Logs:

@@ -94,6 +94,9 @@ class Takeover:
         Raises InvalidRequest if another voter or a survivor runs, if the logs do not fit, or if records would
         be lost without consent; DryRunEnded; DirectoryInUse, NotADataDirectory, StorageFailed, StorageFull.
         """
+        if alone.is_dry_run and not isinstance(self.files, Overlay):  # even opening the metadata writes
+            await replace(self, files=Overlay(self.files)).run(alone, random_id)
+            return
         try:
             image = await self._on_disk(self._read_metadata)
             if image is None:

@@ -110,14 +110,20 @@ _WEAK_SETTINGS: Final = (
 
 
 def fault_tolerance(
-    brokers: Collection[BrokerView], topics: Collection[TopicView], unreachable: Collection[int] = ()
+    brokers: Collection[BrokerView],
+    topics: Collection[TopicView],
+    unreachable: Collection[int] = (),
+    *,
+    has_broken_link: bool = False,
 ) -> FaultTolerance:
-    """Return the cluster's fault tolerance. Brokers that are `unreachable` count as failed."""
+    """Return the cluster's fault tolerance. Brokers that are `unreachable` count as failed. If one broker
+    cannot connect to another (`has_broken_link`), any failure may stop writes.
+    """
     running = [broker for broker in brokers if broker.state == "running" and broker.id not in unreachable]
     running_ids = {broker.id for broker in running}
     voter_count = sum(broker.voter for broker in brokers)
     running_voters = sum(broker.voter for broker in running)
-    spare_voters = running_voters - (voter_count // 2 + 1)
+    spare_voters = 0 if has_broken_link else running_voters - (voter_count // 2 + 1)
     spare_replicas = {topic.name: _spare_replicas(topic, running_ids) for topic in topics}
     copies = [
         len(running_ids.intersection(partition.isr + partition.elr))

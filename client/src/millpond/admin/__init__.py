@@ -521,7 +521,11 @@ class Admin(
             brokers = [replace(broker, state=seen.get(broker.id, broker.state)) for broker in brokers]
         tolerance = None
         if found.current and topics and not brief:
-            tolerance = fault_tolerance(found.brokers, found.topics, {*found.silent, *found.not_ready})
+            kinds = {trouble.kind for troubles in found.troubles.values() for trouble in troubles}
+            unreachable = {*found.silent, *found.not_ready}
+            tolerance = fault_tolerance(
+                found.brokers, found.topics, unreachable, has_broken_link="peer_unreachable" in kinds
+            )
         return ClusterStatus(
             brokers=tuple(brokers),
             topics=tuple(map(_topic_description, found.topics)),

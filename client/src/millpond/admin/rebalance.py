@@ -431,8 +431,9 @@ def _racks_of_running(view: ClusterView, without: Collection[int], replicas: int
     """Return the rack of each broker that can take replicas. Raises InvalidRequest if they are too few."""
     racks = {broker: view.brokers[broker].rack for broker in sorted(_running_broker_ids(view) - {*without})}
     if len(racks) < (replicas or 1):
+        available = "would be left" if without else "can take them; add a broker, or use fewer replicas"
         raise InvalidRequest(
-            reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} would be left"
+            reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} {available}"
         )
     return racks
 

@@ -354,7 +354,8 @@ def _stale_status_problem(status: ClusterStatus) -> Problem:
     voters = _count_voters(status)
     if voters.are_few:
         do = f"start brokers until {voters.needed} of the {voters.known} voters run; now {voters.here} can be"
-        do += " reached. The cluster then recovers by itself, with everything that was acknowledged"
+        do += " reached. The cluster then recovers by itself, with everything that was acknowledged."
+        do += ' If they are lost for good, see "Most brokers are permanently lost" in the manual'
         do = _unless_slow(do, (each.id for each in status.brokers if each.voter), status)
     else:
         do = f"{voters.here} of {voters.known} voters can be reached; check the network between them (their"
@@ -514,7 +515,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     ),
     "peer_unreachable": (
         "that cannot connect to another broker",
-        "restore the link between them: check the network, the firewall and cluster.peer_advertise",
+        "check the network, the firewall, and the other broker's cluster.peer_advertise and peer_listen",
     ),
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",

@@ -52,14 +52,17 @@ def warn_of_fewer_replicas(
     """Say which topics these moves leave without a spare replica. `replicas` and `min_insync` are the
     settings that the command changes.
     """
+    shrinking = [move for move in moves if len(move.after) < len(move.before)]
     fragile = {
         move.topic
-        for move in moves
-        if len(move.after) < len(move.before)
-        and len(move.after) <= (min_insync or min_insync_after(topics[move.topic], replicas))
+        for move in shrinking
+        if len(move.after) <= (min_insync or min_insync_after(topics[move.topic], replicas))
     }
     if fragile:
         _warn_of_topics(users_first(fragile), "with fewer replicas, ")
+    if single := users_first({move.topic for move in shrinking if len(move.after) == 1}):
+        effect = "will have one replica, so losing a disk loses records"
+        say(f"millpond: {counted(len(single), 'topic')} {effect}: {listed(single)}")
 
 
 def _warn_of_topics(names: tuple[str, ...], cause: str) -> None:

@@ -50,6 +50,11 @@ def test_an_unreachable_broker_counts_as_failed_before_it_is_fenced() -> None:
     assert (found.writes, found.records, found.fragile_topics) == (0, 1, ("t", "__groups"))
 
 
+def test_no_broker_is_spare_while_one_cannot_connect_to_another() -> None:
+    found = fault_tolerance(brokers(3, 3), [topic()], has_broken_link=True)
+    assert (found.writes, found.spare_voters, found.records) == (0, 0, 2)
+
+
 @pytest.mark.parametrize("seed", range(50))
 def test_the_numbers_are_those_found_by_trying_every_set_of_failures(seed: int) -> None:
     random = Random(seed)

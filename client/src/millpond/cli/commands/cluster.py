@@ -29,7 +29,7 @@ from millpond.cli.health import (
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import move_bar
-from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, with_client
+from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, common_with, with_client
 from millpond.cli.standby_text import status_lines
 from millpond.cli.tolerance import tolerance_as_json, tolerance_text, warn_of_fewer_replicas, warn_of_restart
 from millpond.cli.values import Seconds, seconds_of
@@ -245,7 +245,7 @@ def status(common: CommonOptions) -> None:
     show_default=True,
     help="How long to wait.",
 )
-@common
+@common_with(f"How many seconds each check may take; see --up-to.  [default: {TIMEOUT_SECONDS:g}]")
 def wait(common: CommonOptions, brokers_min: int, seconds_max: float, *, racks: bool) -> None:
     """Wait until the cluster is healthy, for example before restarting the next broker.
 

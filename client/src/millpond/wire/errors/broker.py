@@ -70,7 +70,7 @@ class NotADataDirectory(MillpondError, code=ErrorCode.NOT_A_DATA_DIRECTORY, stat
 
     path: str
     reason: str
-    message = "{path} is not a millpond data directory: {reason}"
+    message = "cannot use {path} as a data directory: {reason}"
 
 
 class InvalidConfig(MillpondError, code=ErrorCode.INVALID_CONFIG, status="INVALID_ARGUMENT"):
