@@ -14,7 +14,8 @@ from millpond_broker.schemas.registry import UNCHECKED
 from tests.sim.cluster.schemas import run
 from tests.sim.cluster.world import Anomaly
 
-TRIES = 10
+TRIES = 60
+"""About one run in seven sends a bad value while the registry is down. A search ends at its first find."""
 
 
 def test_schemas_survive_faults_and_are_compatible() -> None:
