@@ -16,9 +16,14 @@ from typing import Final
 RECENT_SAMPLES: Final = 5
 """How many samples, one a second, the reported CPU, lag and rates cover."""
 OVERLOAD_SAMPLES: Final = 15
+"""Overload starts when two thirds of this many samples are slow, and ends when at most one third are. A pause
+of any length is a single sample."""
 OVERLOAD_LAG_SECONDS: Final = 0.1
-"""Overload begins when two thirds of the last OVERLOAD_SAMPLES lags reach this, and ends when at most one
-third do. A pause of any length is a single sample."""
+"""A sample is slow if the event loop's lag reaches this."""
+OVERLOAD_WAIT_SECONDS: Final = 1.0
+"""A sample is also slow if its requests waited this long in total: on average, one was always waiting."""
+WAIT_SECONDS_MIN: Final = 0.005
+"""Shorter waits are not counted, since users do not notice them however many there are."""
 NAMED_MAX: Final = 100
 """How many client IDs are reported by name. The rest are summed, since programs may generate IDs."""
 OTHERS: Final = "(others)"
@@ -27,21 +32,35 @@ BYTES_PER_BATCH: Final = 32 << 10
 
 
 class ProcessLoad:
-    """The recent CPU use and event loop lag of this process."""
+    """The recent CPU use, event loop lag and request waits of this process."""
 
     def __init__(self) -> None:
-        self._lags: deque[float] = deque(maxlen=OVERLOAD_SAMPLES)
+        self._lags: deque[float] = deque(maxlen=RECENT_SAMPLES)
         self._cpu_shares: deque[float] = deque(maxlen=RECENT_SAMPLES)
+        self._slow_samples: deque[bool] = deque(maxlen=OVERLOAD_SAMPLES)
+        self._sampled_wait_seconds = 0.0
+        self.wait_seconds_total = 0.0
         self.is_overloaded = False
+
+    def note_wait(self, seconds: float) -> None:
+        """Record how long a request waited for its turn on the event loop.
+
+        Waits for quotas, long polls and followers do not belong here.
+        """
+        if seconds >= WAIT_SECONDS_MIN:
+            self.wait_seconds_total += seconds
 
     def sample(self, lag_seconds: float, cpu_share: float) -> None:
         """Record one measurement. `cpu_share` is 1 for a fully used core."""
         self._lags.append(lag_seconds)
         self._cpu_shares.append(cpu_share)
-        late = sum(lag >= OVERLOAD_LAG_SECONDS for lag in self._lags)
-        if 3 * late >= 2 * OVERLOAD_SAMPLES:
+        waited = self.wait_seconds_total - self._sampled_wait_seconds
+        self._sampled_wait_seconds = self.wait_seconds_total
+        self._slow_samples.append(lag_seconds >= OVERLOAD_LAG_SECONDS or waited >= OVERLOAD_WAIT_SECONDS)
+        slow = sum(self._slow_samples)
+        if 3 * slow >= 2 * OVERLOAD_SAMPLES:
             self.is_overloaded = True
-        elif 3 * late <= OVERLOAD_SAMPLES:
+        elif 3 * slow <= OVERLOAD_SAMPLES:
             self.is_overloaded = False
 
     @property
@@ -52,7 +71,7 @@ class ProcessLoad:
     @property
     def lag_seconds(self) -> float:
         """The recent median lag."""
-        lags = sorted(list(self._lags)[-RECENT_SAMPLES:])
+        lags = sorted(self._lags)
         return lags[len(lags) // 2] if lags else 0.0
 
     def describe_overload(self) -> str:

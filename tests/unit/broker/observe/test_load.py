@@ -26,6 +26,29 @@ def test_only_sustained_lag_is_overload_even_at_full_cpu(lags: list[float], is_o
     assert load.is_overloaded == bool(load.describe_overload()) == is_overloaded
 
 
+@pytest.mark.parametrize(
+    ("seconds", "waits_per_second", "wait", "is_overloaded"),
+    [
+        pytest.param(10, 200, 0.01, True, id="ten bulk producers"),
+        pytest.param(9, 500, 0.1, False, id="a burst"),
+        pytest.param(60, 10_000, 0.001, False, id="many short waits"),
+        pytest.param(60, 3, 0.1, False, id="a few long waits"),
+    ],
+)
+def test_sustained_waiting_is_overload_without_lag(
+    seconds: int, waits_per_second: int, wait: float, is_overloaded: bool
+) -> None:
+    load = ProcessLoad()
+    for _ in range(seconds):
+        for _ in range(waits_per_second):
+            load.note_wait(wait)
+        load.sample(0.002, 0.7)
+    assert load.is_overloaded == is_overloaded
+    for _ in range(10):
+        load.sample(0.002, 0.7)
+    assert not load.is_overloaded
+
+
 def totals(load: ClientLoad, name: str) -> dict[str, float]:
     return {labels["client_id"]: value for metric, labels, value in load.gauges() if metric == name}
 
