@@ -16,7 +16,7 @@ from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import until
 from tests.upgrade.cluster import UpgradedCluster
 
-RELEASE, LEVEL = RELEASED[-1], 24
+RELEASE, LEVEL = RELEASED[-1], 25
 
 
 @pytest.fixture(scope="module")

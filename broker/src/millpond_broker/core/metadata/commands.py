@@ -19,7 +19,7 @@ from millpond_broker.core.access.credentials import IssuerSettings, Provider
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 25
+FEATURE_LEVEL: Final = 26
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -68,6 +68,7 @@ next one. What each level adds:
 - 24: data directories record the level, so that older versions refuse them; replication messages have rows;
   group members' hosts; an issuer's `match_client_id`.
 - 25: heartbeats carry only the log reports that have changed.
+- 26: nothing yet.
 """
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
