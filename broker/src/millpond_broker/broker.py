@@ -22,6 +22,7 @@ from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.access.admin_token import AdminToken
 from millpond_broker.access.authorizer import AccessControl
 from millpond_broker.access.client_certificates import ClientCertificates
+from millpond_broker.access.context import current
 from millpond_broker.access.credentials import Credentials
 from millpond_broker.access.expiring_tokens import log_expiring_tokens
 from millpond_broker.access.identity import Identity
@@ -43,6 +44,7 @@ from millpond_broker.core.cluster.early_warnings import (
     near_limits,
     unreached_issuers,
     uses_of_access,
+    uses_of_streams,
 )
 from millpond_broker.core.cluster.events import Decisions, EventBuffer
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
@@ -215,7 +217,10 @@ class Broker:
         self._open_metadata = open_metadata or self._open_single_voter_log
         self._answer_bootstrap = answer_bootstrap
         self._voter_role = voter_role
-        self._streams: dict[Stream, None] = {}  # in the order in which they were opened, and are ended
+        self._streams: dict[Stream, str] = {}
+        """The client ID of each stream, in the order in which they were opened, and are ended."""
+        self.is_only_near_stream_limit = False
+        """Whether the warning `limit_near` is about `streams_max` alone."""
         self._stream_ended = asyncio.Event()
         self._watching = 0
         """How many clients watch the metadata. Each watch counts as a stream against `streams_max`."""
@@ -552,6 +557,8 @@ class Broker:
             expiring = expiring_tokens(image.access.tokens.values(), now_ms)
             unreached = unreached_issuers(image)
         self.health_monitor.announce(HealthProblemKind.ISSUER_UNREACHABLE, unreached)
+        self.is_only_near_stream_limit = not near_limits(uses)
+        uses += uses_of_streams([*self._streams.values(), *self._clients.ids()], self.options.streams_max)
         self.health_monitor.announce(HealthProblemKind.LIMIT_NEAR, near_limits(uses))
         self.health_monitor.announce(HealthProblemKind.TOKEN_EXPIRES, expiring)
         self.health_monitor.announce(
@@ -620,7 +627,7 @@ class Broker:
         session.has_depth = self.queues().backlogs.has_depth
         session.has_space = self._reserve.has_room
         self.metrics.produce_streams += 1
-        self._streams[session] = None
+        self._streams[session] = current().client_id
         try:
             yield session
         finally:
@@ -634,7 +641,7 @@ class Broker:
         partitions = self._running_replicas()
         session = FetchSession(partitions, self.options.fetch, self.metrics, self.fetch_memory)
         self.metrics.fetch_streams += 1
-        self._streams[session] = None
+        self._streams[session] = current().client_id
         try:
             yield session
         finally:
@@ -666,15 +673,15 @@ class Broker:
         """Open a new stream, which ends with the broker. Raises BrokerNotReady."""
         self._check_can_open_stream()
         stream = make()
-        self._streams[stream] = None
+        self._streams[stream] = current().client_id
         try:
             yield stream
         finally:
             self._unregister_stream(stream)
 
-    def _check_can_open_stream(self) -> None:
+    def _check_can_open_stream(self, reserve: int = 0) -> None:
         self.check_running()
-        if len(self._streams) + self._watching >= self.options.streams_max:
+        if len(self._streams) + self._watching >= self.options.streams_max + reserve:
             reason = f"the limit of {self.options.streams_max} open streams is reached (limits.streams_max)"
             raise BrokerNotReady(reason=reason)
 
@@ -688,9 +695,12 @@ class Broker:
     # --- requests -------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def watch_stream(self, client_id: str = "", address: str = "") -> AsyncIterator[Feed]:
-        """Open a client's metadata watch, and yield the feed of images. Raises BrokerNotReady."""
-        self._check_can_open_stream()
+    async def watch_stream(self, client_id: str, address: str, reserve: int) -> AsyncIterator[Feed]:
+        """Open a client's metadata watch, and yield the feed of images. Raises BrokerNotReady.
+
+        The open streams may exceed `streams_max` by `reserve`.
+        """
+        self._check_can_open_stream(reserve)
         assert self._feed is not None, "the broker is running"
         self._watching += 1
         try:

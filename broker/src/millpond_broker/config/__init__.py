@@ -256,7 +256,8 @@ class LimitsConfig:
     """The number of bytes to read and send from one partition before moving to the next; always at least one
     batch. Smaller chunks improve fairness within a stream, while larger ones reduce overhead."""
     streams_max: int = _integer_setting(1, 1_000_000, default=10_000)
-    """The maximum number of open streams. A client opens several, and each consumes memory and tasks."""
+    """The maximum number of open streams. A client opens several, and each consumes memory and tasks.
+    Operators have a reserve on top of it."""
     partitions_max: int = _integer_setting(1, 100_000, default=4096)
     """The maximum number of partitions across all topics. Each requires memory, a few milliseconds at
     startup, and an open file while being written. Values are capped at 50,000."""

@@ -65,6 +65,12 @@ NEVER_SECONDS: Final = 3.0
 each new watch costs a whole image.
 """
 
+RESERVED_WATCHES: Final = {"millpond-gateway": 50, "millpond-cli": 100}
+"""By how many streams the watches of the console and the command line may exceed `limits.streams_max`, by
+client ID. A watch is the only stream that they need to show a cluster's status. The gateway also connects for
+its Kafka, MQTT and HTTP clients, so it cannot take the whole reserve.
+"""
+
 
 class ControllerContact:
     """Decides when a metadata watch must end because its broker has lost contact with the controller."""
@@ -171,7 +177,12 @@ class MetadataService:
         cluster.holds_feature_level = self._broker.options.feature_level_hold is not None
         if sees_cluster():
             for kind, partitions, text in self._broker.health_monitor.current:
-                listed = cluster.warnings if kind is HealthProblemKind.OVERLOADED else cluster.troubles
+                # Older clients treat a kind in `troubles` that they do not know as a failure.
+                is_stream_limit = (
+                    kind is HealthProblemKind.LIMIT_NEAR and self._broker.is_only_near_stream_limit
+                )
+                is_warning = kind is HealthProblemKind.OVERLOADED or is_stream_limit
+                listed = cluster.warnings if is_warning else cluster.troubles
                 listed.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
         return cluster
 
@@ -199,7 +210,8 @@ class MetadataService:
             asked_seconds = parse(metadata_pb2.WatchRequest, data).idle_ms / 1000
             client_id = current().client_id
             origin = self._broker.tunnel_ends.origin_of(context.peer())
-            async with self._broker.watch_stream(client_id, origin) as feed:
+            reserve = RESERVED_WATCHES.get(client_id, 0) if sees_cluster() else 0
+            async with self._broker.watch_stream(client_id, origin, reserve) as feed:
                 quota = meter()
                 # A client has one watch, so this is where its connection counts against the quota.
                 counted = nullcontext() if quota is None else quota.connected()

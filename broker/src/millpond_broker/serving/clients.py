@@ -40,6 +40,10 @@ class Clients:
                 del self._connected[client_id]
             event(_log, logging.INFO, "client_disconnected", client_id=client_id, address=address)
 
+    def ids(self) -> Iterator[str]:
+        """Yield the client ID of each connected client."""
+        return self._connected.elements()
+
     def gauges(self) -> Iterator[Gauge]:
         """Yield the number of connected clients by client id."""
         named = [each for each in self._connected.most_common(NAMED_MAX) if each[0] != OTHERS]

@@ -7,6 +7,7 @@ Each kind of warning is summed up in one line, however many cases there are. `br
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -41,6 +42,15 @@ def uses_of_access(image: MetadataImage, now_ms: int) -> Iterator[Use]:
     yield Use("tokens", valid, credentials_max(image))
     yield Use("users", len(access.users), credentials_max(image))
     yield Use("rules", len(access.rights.rules), RULES_MAX)
+
+
+def uses_of_streams(client_ids: Sequence[str], streams_max: int) -> Iterator[Use]:
+    """Yield the use of the limit on streams, with the client that holds the most. There is one ID for each
+    open stream.
+    """
+    for client_id, held in Counter(client_ids).most_common(1):
+        what = f"limits.streams_max, of which client {client_id!r:.100} holds {held:,}"
+        yield Use(what, len(client_ids), streams_max)
 
 
 def near_limits(uses: Iterable[Use]) -> str:
