@@ -17,8 +17,8 @@ groups:
           runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: Broker {{ $labels.instance }} is not responding
           description: >-
-            Other brokers take over its partitions. If another broker fails, writes may be rejected. Start the broker,
-            and check its log to see why it stopped.
+            Other brokers take over its partitions. If another broker fails, writes may be rejected. If its process has
+            exited, start it, and check its log to see why. Otherwise it is overloaded, paused or cut off.
 
       - alert: MillpondNoController
         expr: (sum(millpond_is_controller{job="millpond"}) or vector(0)) < 1

@@ -83,7 +83,7 @@ def test_a_rebalance_says_why_it_waits():
                 timeout=20,
                 on_progress=lambda progress: reasons.update(progress.waiting.values()),
             )
-        assert reasons == {"it has no leader; broker 4 is not running"}
+        assert reasons == {"it has no leader; broker 4 is unavailable"}
 
     play(story, brokers=4)
 

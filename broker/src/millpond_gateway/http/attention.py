@@ -249,7 +249,7 @@ def _cost_of(broker: Finding, *, is_alone: bool) -> str:
     sentences = (
         _capital(broker.cause).rstrip("."),
         harm and f"That leaves {', '.join(harm)}" + (", but writes and reads go on" if is_mild else ""),
-        "If its process has exited, start it. Otherwise read its log",
+        "If its process has exited, start it. Otherwise it may be overloaded: read its log",
     )
     return " ".join(f"{each}." for each in sentences if each)
 

@@ -293,9 +293,9 @@ class RebalanceAdmin:
             state = view.topics[key.topic].partitions[key.partition]
             absent = sorted({*state.replicas} - _running_broker_ids(view))
             if state.leader is None:
-                found[key] = "it has no leader" + (f"; broker {absent[0]} is not running" if absent else "")
+                found[key] = "it has no leader" + (f"; broker {absent[0]} is unavailable" if absent else "")
             elif new := [broker for broker in absent if broker in state.target]:
-                found[key] = f"its target, broker {new[0]}, is not running"
+                found[key] = f"its target, broker {new[0]}, is unavailable"
         return found
 
     async def _set_throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
@@ -497,8 +497,8 @@ def _check_replica_brokers_running(topics: Mapping[str, TopicView], expected: se
     holders = {broker for topic in topics.values() for each in topic.partitions for broker in each.target}
     if absent := sorted(holders - expected):
         raise InvalidRequest(
-            reason=f"broker {absent[0]} has replicas and is not running: start it, or rebalance without it"
-            f" (--without {absent[0]}) if it is gone for good"
+            reason=f"broker {absent[0]} has replicas and is unavailable: bring it back, or rebalance without"
+            f" it (--without {absent[0]}) if it is gone for good"
         )
 
 

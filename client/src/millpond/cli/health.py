@@ -170,7 +170,7 @@ _OF_PARTITIONS: Final = (
     _PartitionProblemKind(
         "offline",
         lambda placed: placed.is_offline,
-        "without a leader, whose brokers are all down",
+        "without a leader, whose brokers are all unavailable",
         "start these brokers; only they have the records. To see which: millpond topic describe TOPIC{b}",
         lacks_leader=True,
     ),
@@ -284,7 +284,7 @@ def _retired_broker_problems(status: ClusterStatus) -> Iterable[Problem]:
         yield Problem(
             name="left",
             count=len(left),
-            says=f"{counted(len(left), 'broker')} down, without a vote or a replica",
+            says=f"{counted(len(left), 'broker')} not reached, without a vote or a replica",
             do=_unless_slow(
                 "no action needed if it was removed on purpose; otherwise start it",
                 (each.id for each in left),

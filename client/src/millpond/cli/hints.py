@@ -143,7 +143,7 @@ def _unreachable_text(tried: Mapping[str, str]) -> str:
 
 def _advice_for_unreachable(tried: Mapping[str, str]) -> str:
     """Say what to do if no broker could be reached."""
-    from millpond._core.cluster_view import NotTrusted, TimedOut, Unreached  # noqa: PLC0415 - not for help
+    from millpond._core.cluster_view import NotTrusted, Unreached  # noqa: PLC0415 - not for help
 
     if _any_broker_answered(tried):
         return (
@@ -155,8 +155,8 @@ def _advice_for_unreachable(tried: Mapping[str, str]) -> str:
     other_ports = (Unreached.PEER_PORT, Unreached.HTTP_PORT)
     if any(isinstance(reason, Unreached) and reason in other_ports for reason in tried.values()):
         return "give -b a broker's address for clients: its setting `listen`, or what `millpond up` prints"
-    if any(isinstance(reason, TimedOut) for reason in tried.values()):
-        return "a broker that times out may be overloaded, paused or cut off; check it, and the address in -b"
+    if any(reason != Unreached.REFUSED for reason in tried.values()):  # only a refusal shows that none runs
+        return "check the address in -b, and the broker there: it may be overloaded, paused or cut off"
     if _current_hint_context().is_default:
         return "start a cluster on this machine with: millpond up; or name another one with -b HOST:PORT"
     return (

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from millpond import cli, errors
-from millpond._core.cluster_view import NotReady, Unreached
+from millpond._core.cluster_view import NotReady, TimedOut, Unreached
 
 REFUSED = errors.ClusterUnavailable(tried={"localhost:7070": "connection refused"})
 
@@ -48,6 +48,19 @@ def test_a_broker_that_is_not_ready_runs_and_is_not_to_be_started(said: Said) ->
         "millpond: no broker is ready: b1:7070 (the broker is not ready: broker 1 is starting), b2"
     )
     assert "try again in some seconds" in line
+    assert "millpond broker" not in line
+
+
+@pytest.mark.parametrize("options", ["", " -b b1:7070"])
+@pytest.mark.parametrize(
+    "reason", [TimedOut("connection timed out"), "no answer", "connected, but no answer within 3 s"]
+)
+def test_a_broker_that_has_not_refused_the_connection_is_not_to_be_started(
+    said: Said, reason: str, options: str
+) -> None:
+    error = errors.ClusterUnavailable(tried={"b1:7070": reason, "b2:7070": Unreached.REFUSED})
+    line = said(f"cluster status{options}", error)
+    assert "millpond up" not in line
     assert "millpond broker" not in line
 
 

@@ -304,7 +304,7 @@ async def give_up_damaged(
     while True:
         state = _current_partition(connection, topic, number)
         if state.leader is None and len(state.elr) != 1:
-            raise InvalidRequest(reason=f"{topic.name}-{number} waits for its brokers; start them first")
+            raise InvalidRequest(reason=f"{topic.name}-{number} waits for its brokers; bring them back first")
         try:
             response = await retry.call(state.leader or state.elr[0], ADMIN, "GiveUpDamaged", request)
         except MillpondError as error:
