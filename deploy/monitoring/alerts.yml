@@ -265,7 +265,8 @@ groups:
           summary: Broker {{ $labels.instance }} is overloaded
           description: >-
             Requests and heartbeats are delayed. After three seconds without a heartbeat, the broker is considered dead.
-            Find the busiest clients with `millpond cluster clients`, then reduce the load or add brokers or cores.
+            Find the busiest clients with `millpond cluster clients`, then limit them with `millpond quota set`, or add
+            brokers or cores.
 
       - alert: MillpondUnansweredBytes
         expr: millpond_unanswered_bytes / millpond_unanswered_bytes_max > 0.8

@@ -582,7 +582,7 @@ class Broker:
             self.health_monitor.check_clock_skew(self._clock, is_serving=is_serving)
             self._clock.note_uptime(is_serving=is_serving)
             self.metrics.client_load.sample(self._clock.monotonic())
-            overload = self.metrics.process_load.describe_overload()
+            overload = self.metrics.process_load.describe_overload(self.metrics.client_load)
             self.health_monitor.announce(HealthProblemKind.OVERLOADED, overload)
             await next_tick(POLL_SECONDS)
 
@@ -860,6 +860,7 @@ class Broker:
         yield "controller_unheard_seconds", {}, round(self.unheard_seconds(), 3)
         yield "unanswered_bytes", {}, self.unanswered_bytes
         yield "unanswered_bytes_max", {}, self.options.produce.total_bytes_max
+        yield "request_wait_seconds_total", {}, self.metrics.process_load.wait_seconds_total
         yield from self.health_monitor.gauges()
         yield from self._clients.gauges()
         yield from self.metrics.client_load.gauges()

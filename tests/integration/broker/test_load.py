@@ -17,6 +17,7 @@ from millpond._transport.channel import NOTHING
 from millpond._transport.watch import METADATA
 from millpond_broker.observe.load import OVERLOAD_SAMPLES
 from millpond_broker.observe.metrics import render
+from millpond_gateway.http.attention import findings
 from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 
@@ -69,6 +70,7 @@ async def test_every_way_to_write_and_read_is_counted_for_its_client(own: Served
     assert scraped(own, "batches_in") == batches
     assert min(scraped(own, "bytes_in")[name] for name in ("grpc", "direct")) > 60_000
     assert scraped(own, "bytes_out")["reader"] > 1000
+    assert (scraped(own, "deliveries")["reader"] > 0, scraped(own, "deliveries")["grpc"]) == (True, 0)
 
 
 async def test_a_client_id_is_plain_text(own: Served, capsys: pytest.CaptureFixture[str]) -> None:
@@ -81,16 +83,22 @@ async def test_a_client_id_is_plain_text(own: Served, capsys: pytest.CaptureFixt
     assert HOSTILE[:200] in [row["client_id"] for row in rows]
 
 
-async def test_overload_is_only_a_warning(own: Served, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(("lag", "wait"), [(0.4, 0.0), (0.002, 9.0)])
+async def test_overload_is_only_a_warning(
+    own: Served, capsys: pytest.CaptureFixture[str], lag: float, wait: float
+) -> None:
     for _ in range(OVERLOAD_SAMPLES):
-        own.broker.metrics.process_load.sample(0.4, 0.9)
+        own.broker.metrics.process_load.note_wait(wait)
+        own.broker.metrics.process_load.sample(lag, 0.9)
     await until(lambda: own.broker.health_monitor.current)
     assert own.broker.readiness()[0]
     status = json.loads(await printed(own, capsys, "status", "-o", "json"))
     assert (status["healthy"], [each["problem"] for each in status["problems"]]) == (True, ["overloaded"])
     row = json.loads(await printed(own, capsys, "brokers", "-o", "json"))
-    assert (row["cpu"], row["loop_lag_seconds"], row["overloaded"]) == (0.9, 0.4, True)
+    assert (row["cpu"], row["loop_lag_seconds"], row["overloaded"]) == (0.9, lag, True)
     async with millpond.connect(own.address) as client:
         link = client.connection.link_to(1, own.address)
         described = await link.call(METADATA, "Describe", NOTHING, 10)
+        found = findings(await client.admin.status(), await client.admin.measure())
+    assert [(each.severity, each.trouble) for each in found] == [("warning", "overloaded")]
     assert not described.troubles, "released clients would call the cluster unhealthy"

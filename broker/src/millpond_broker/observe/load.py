@@ -28,7 +28,7 @@ NAMED_MAX: Final = 100
 """How many client IDs are reported by name. The rest are summed, since programs may generate IDs."""
 OTHERS: Final = "(others)"
 BYTES_PER_BATCH: Final = 32 << 10
-"""When clients are ranked, this many bytes weigh as much as one batch or request."""
+"""When clients are ranked, this many bytes weigh as much as one request, batch or delivery."""
 
 
 class ProcessLoad:
@@ -74,11 +74,21 @@ class ProcessLoad:
         lags = sorted(self._lags)
         return lags[len(lags) // 2] if lags else 0.0
 
-    def describe_overload(self) -> str:
+    def describe_overload(self, clients: ClientLoad) -> str:
         """Return the reason for the health problem, or an empty string if there is no overload."""
         if not self.is_overloaded:
             return ""
-        return f"event loop lag is {1000 * self.lag_seconds:,.0f} ms, at {self.cpu_share:.0%} CPU"
+        reason = f"event loop lag is {1000 * self.lag_seconds:,.0f} ms"
+        if self.lag_seconds < OVERLOAD_LAG_SECONDS:
+            reason = "they queue for the event loop"
+        reason += f", at {self.cpu_share:.0%} CPU"
+        _, counts = clients.recent()
+        if not counts:
+            return reason
+        client_id, its = next(iter(counts.items()))
+        rate = "read_rate" if its["bytes_out"] > its["bytes_in"] else "write_rate"
+        advice = f"With security on, limit it with: millpond quota set PRINCIPAL {rate}=10MB"
+        return f"{reason}. The busiest client is {client_id!r:.100}. {advice}"
 
 
 @dataclass(slots=True)
@@ -89,6 +99,8 @@ class ClientTraffic:
     batches_in: int = 0
     bytes_in: int = 0
     bytes_out: int = 0
+    deliveries: int = 0
+    """The responses with records, to consumers and workers."""
     open_calls: int = 0
 
     def take(self) -> Counter[str]:
@@ -98,8 +110,9 @@ class ClientTraffic:
             batches_in=self.batches_in,
             bytes_in=self.bytes_in,
             bytes_out=self.bytes_out,
+            deliveries=self.deliveries,
         )
-        self.requests = self.batches_in = self.bytes_in = self.bytes_out = 0
+        self.requests = self.batches_in = self.bytes_in = self.bytes_out = self.deliveries = 0
         return counts
 
 
@@ -166,7 +179,8 @@ def _busiest(counts: dict[str, Counter[str]]) -> dict[str, Counter[str]]:
 
     def weight(client_id: str) -> float:
         its = counts[client_id]
-        return its["requests"] + its["batches_in"] + (its["bytes_in"] + its["bytes_out"]) / BYTES_PER_BATCH
+        messages = its["requests"] + its["batches_in"] + its["deliveries"]
+        return messages + (its["bytes_in"] + its["bytes_out"]) / BYTES_PER_BATCH
 
     named = nlargest(NAMED_MAX, (key for key in counts if key != OTHERS), key=weight)
     busiest = {client_id: counts[client_id] for client_id in named}

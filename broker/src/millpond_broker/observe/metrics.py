@@ -237,6 +237,8 @@ _LOOKED_UP: Final = {
     "client_batches_in_total": "Batches received, including table writes and job commands, by client_id",
     "client_bytes_in_total": "Bytes of the requests received, by client_id",
     "client_bytes_out_total": "Bytes of the records and values that were read, by client_id",
+    "client_deliveries_total": "Responses with records that were sent to consumers and workers, by client_id",
+    "request_wait_seconds_total": "Time that requests waited for their turn, in waits of 5 ms or more",
     "jwt_signatures_checked_total": "Checks of the signature of a token from an identity provider",
     "callers_refused_total": "Calls refused because the caller did not show who it is",
     "access_refused_total": "Requests, or topics in them, that callers had no right to",

@@ -295,7 +295,9 @@ def read_wait_seconds() -> float:
 def has_read(parts: Iterable[Any], size_of: Callable[[Any], int] = lambda part: len(part.batches)) -> None:
     """Charge the batches of these parts to the caller's traffic and read quota."""
     size_bytes = sum(map(size_of, parts))
-    current().traffic.bytes_out += size_bytes
+    traffic = current().traffic
+    traffic.bytes_out += size_bytes
+    traffic.deliveries += size_bytes > 0
     quota = meter()
     if quota is not None:
         quota.take(READ_RATE, size_bytes)

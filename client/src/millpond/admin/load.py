@@ -28,6 +28,8 @@ class ClientLoad(AsDict):
     """The size of the requests."""
     bytes_out_per_second: float
     """The size of the records and values that were read."""
+    deliveries_per_second: float = 0.0
+    """Responses with records, to consumers and workers. A batch that 100 consumers read counts 100 times."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +42,7 @@ class BrokerLoad(AsDict):
     loop_lag_seconds: float
     """The median delay of the broker's event loop, which adds to the latency of every request."""
     overloaded: bool
-    """Whether the event loop lag has been high for about ten seconds or more."""
+    """Whether requests have waited for the broker, or its event loop has lagged, for ten seconds or more."""
     clients: tuple[ClientLoad, ...] | None
     """The active clients, busiest first. None if the caller has no permission to view the cluster."""
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 WAIT_SECONDS: Final = 15.0
 """How long to wait for the brokers by default. The one that matters is overloaded, and responds late."""
-_COLUMNS: Final = ("BROKER", "REQUESTS/S", "BATCHES/S", "BYTES IN/S", "BYTES OUT/S", "CLIENT ID")
+_COLUMNS: Final = ("BROKER", "REQUESTS/S", "BATCHES/S", "BYTES IN/S", "BYTES OUT/S", "DELIVERIES/S", "CLIENT ID")
 """The client ID is last, so that a long one does not push the numbers off the screen."""
 
 
@@ -65,5 +65,5 @@ def clients(common: CommonOptions, limit: int | None) -> None:
     table = []
     for broker_id, it in rows:
         rates = it.requests_per_second, it.batches_per_second, it.bytes_in_per_second, it.bytes_out_per_second
-        table.append((broker_id, *map(round, rates), it.client_id))
+        table.append((broker_id, *map(round, rates), round(it.deliveries_per_second), it.client_id))
     print_table(_COLUMNS, table)

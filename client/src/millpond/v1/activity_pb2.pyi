@@ -251,15 +251,17 @@ class MeasureLoadResponse(_message.Message):
     def __init__(self, cpu: _Optional[float] = ..., loop_lag_seconds: _Optional[float] = ..., overloaded: bool = ..., clients: _Optional[_Iterable[_Union[ClientTraffic, _Mapping]]] = ..., seconds: _Optional[float] = ..., clients_hidden: bool = ...) -> None: ...
 
 class ClientTraffic(_message.Message):
-    __slots__ = ("client_id", "requests", "batches_in", "bytes_in", "bytes_out")
+    __slots__ = ("client_id", "requests", "batches_in", "bytes_in", "bytes_out", "deliveries")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_IN_FIELD_NUMBER: _ClassVar[int]
     BYTES_IN_FIELD_NUMBER: _ClassVar[int]
     BYTES_OUT_FIELD_NUMBER: _ClassVar[int]
+    DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     requests: int
     batches_in: int
     bytes_in: int
     bytes_out: int
-    def __init__(self, client_id: _Optional[str] = ..., requests: _Optional[int] = ..., batches_in: _Optional[int] = ..., bytes_in: _Optional[int] = ..., bytes_out: _Optional[int] = ...) -> None: ...
+    deliveries: int
+    def __init__(self, client_id: _Optional[str] = ..., requests: _Optional[int] = ..., batches_in: _Optional[int] = ..., bytes_in: _Optional[int] = ..., bytes_out: _Optional[int] = ..., deliveries: _Optional[int] = ...) -> None: ...

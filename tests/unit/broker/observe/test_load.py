@@ -23,7 +23,7 @@ def test_only_sustained_lag_is_overload_even_at_full_cpu(lags: list[float], is_o
     load = ProcessLoad()
     for lag in lags:
         load.sample(lag, 1.0)
-    assert load.is_overloaded == bool(load.describe_overload()) == is_overloaded
+    assert load.is_overloaded == bool(load.describe_overload(ClientLoad())) == is_overloaded
 
 
 @pytest.mark.parametrize(
@@ -85,6 +85,25 @@ def test_a_flood_is_named_however_many_clients_came_first() -> None:
     assert sum(each["batches_in"] for each in counts.values()) == 10_000 + 6 * NAMED_MAX
     batches = totals(load, "client_batches_in_total")
     assert (len(batches), batches["small"], batches[OTHERS]) == (NAMED_MAX + 1, 10_000, 3 * NAMED_MAX + 4)
+
+
+@pytest.mark.parametrize(
+    ("readers", "busiest", "quota"), [(1, "prices", "write_rate"), (100, "dashboards", "read_rate")]
+)
+def test_the_warning_names_the_busiest_client_and_readers_count_by_deliveries(
+    readers: int, busiest: str, quota: str
+) -> None:
+    process, clients = ProcessLoad(), ClientLoad()
+    clients.sample(0)
+    with clients.call("prices") as producer, clients.call("dashboards") as consumers:
+        producer.requests, producer.batches_in, producer.bytes_in = 100, 100, 5000
+        consumers.deliveries, consumers.bytes_out = 100 * readers, 5000 * readers
+    clients.sample(1)
+    for _ in range(10):
+        process.sample(0.2, 1.0)
+    warning = process.describe_overload(clients)
+    assert repr(busiest) in warning
+    assert f"millpond quota set PRINCIPAL {quota}=" in warning
 
 
 def test_a_client_that_calls_itself_others_adds_no_second_series() -> None:

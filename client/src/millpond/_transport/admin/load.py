@@ -66,6 +66,7 @@ def _measured(response: pb.MeasureLoadResponse) -> Measured:
             "batches_per_second": round(each.batches_in / response.seconds, 1),
             "bytes_in_per_second": round(each.bytes_in / response.seconds, 1),
             "bytes_out_per_second": round(each.bytes_out / response.seconds, 1),
+            "deliveries_per_second": round(each.deliveries / response.seconds, 1),
         }
         for each in response.clients
     ]

@@ -55,16 +55,21 @@ const CLIENTS = [
   { label: "Client ID", wide: true, cell: (client) => html`<span class="preview" title=${client.client_id}>${clientName(client)}</span>`, sort: clientName },
   numbers("Broker", "broker", String),
   numbers("Batches/s", "batches_per_second", compact),
+  numbers("Deliveries/s", "deliveries_per_second", compact),
   numbers("Requests/s", "requests_per_second", compact),
   numbers("Bytes in/s", "bytes_in_per_second", bytes),
   numbers("Bytes out/s", "bytes_out_per_second", bytes),
 ];
 
+// The same ranking as each broker's own, in observe/load.py.
+const weightOf = (client) =>
+  client.requests_per_second + client.batches_per_second + client.deliveries_per_second + (client.bytes_in_per_second + client.bytes_out_per_second) / 32768;
+
 const Clients = () => html`
   <${Loaded} of=${useBrokerLoad(CLIENTS_MAX).result}>${({ brokers, silent }) => {
     if (brokers.some((broker) => broker.clients === null)) return html`<${Empty}>Listing clients requires permission to view the cluster.<//>`;
     const rows = brokers.flatMap(({ id, clients }) => clients.map((client) => ({ ...client, broker: id })));
-    rows.sort((a, b) => b.batches_per_second - a.batches_per_second || b.bytes_out_per_second - a.bytes_out_per_second);
+    rows.sort((a, b) => weightOf(b) - weightOf(a));
     return html`
       ${Object.entries(silent).map(([id, reason]) => html`<${Notice} tone="warn">The clients of broker ${id} are missing: ${reason}<//>`)}
       <${List} name="clients" rows=${rows} columns=${CLIENTS} rowKey=${(row) => `${row.broker}/${row.client_id}`} text=${clientName}

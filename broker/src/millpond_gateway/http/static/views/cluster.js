@@ -59,9 +59,8 @@ function Tolerance({ tolerance: { writes, records, weaknesses } }) {
     </section>`;
 }
 
-// `result` is that of /v1/cluster/state.
-export function Cluster({ result }) {
-  const { loadOf, silent } = useBrokerLoad();
+// `result` is that of /v1/cluster/state, and `load` that of `useBrokerLoad`.
+export function Cluster({ result, load: { loadOf, silent } }) {
   return html`
     <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics, tolerance }) => {
       const running = brokers.filter((broker) => broker.state === "running").length;

@@ -1,6 +1,6 @@
 // The cluster, what needs attention, the last hour in charts, and the apps, queues and groups.
 import { Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, Table, useData, useQuery } from "../frame/index.js";
-import { Cluster, Events } from "./cluster.js";
+import { Cluster, Events, useBrokerLoad } from "./cluster.js";
 import { lagOf } from "./groups.js";
 import { History } from "./history.js";
 
@@ -45,10 +45,12 @@ const ATTENTION = [
   { label: "Cause", wide: true, cell: (item) => item.cause },
 ];
 
-function WorstFirst() {
+// An empty list may be five seconds old, or older after a failed refresh. The load is live.
+function WorstFirst({ isOverloaded }) {
+  const result = useData("/v1/attention", { limit: FIRST_ROWS, fold: true });
   return html`
-    <${Loaded} of=${useData("/v1/attention", { limit: FIRST_ROWS, fold: true })}>${({ items, total }) => total === 0
-      ? html`<p class="all-well"><${Icon} name="good" /> Nothing needs attention.</p>`
+    <${Loaded} of=${result}>${({ items, total }) => total === 0
+      ? !result.error && !isOverloaded && html`<p class="all-well"><${Icon} name="good" /> Nothing needs attention.</p>`
       : html`
         <${Findings} items=${items} />
         ${total > items.length && html`<a href=${href([], { attention: "all" })}>Show all ${count(total)}</a>`}`}
@@ -121,16 +123,18 @@ function Health() {
   const showsAll = useQuery()[0].attention === "all";
   const result = useData("/v1/cluster/state", {}, { isLive: true });
   const state = result.data;
+  const load = useBrokerLoad();
+  const isOverloaded = state?.brokers.some((broker) => load.loadOf(broker.id)?.overloaded);
   // The findings start over when this changes, so that they do not contradict the live state.
   const health = state && [state.current, state.offline > 0, state.under_replicated > 0, ...state.brokers.map((broker) => broker.state)].join();
   return html`
-    <${Cluster} result=${result} />
+    <${Cluster} result=${result} load=${load} />
     <div class=${showsAll ? "stack" : "columns latest"}>
       <${Card} title="Latest events" actions=${html`<a href=${href(["brokers"], { tab: "events" })}>More events</a>`}><${Events} limit=${FIRST_ROWS} /><//>
       <${Card} title="Needs attention">
         ${showsAll
-          ? html`<${PagedList} name="problems" path="/v1/attention" query=${{ fold: true }} items="items" columns=${ATTENTION} rowKey=${keyOf} empty="Nothing needs attention." />`
-          : !result.loading && html`<${WorstFirst} key=${health} />`}
+          ? html`<${PagedList} name="problems" path="/v1/attention" query=${{ fold: true }} items="items" columns=${ATTENTION} rowKey=${keyOf} empty=${isOverloaded ? "A broker is overloaded." : "Nothing needs attention."} />`
+          : !result.loading && html`<${WorstFirst} key=${health} isOverloaded=${isOverloaded} />`}
       <//>
     </div>`;
 }
