@@ -75,8 +75,9 @@ groups:
             or still catching up.
 
       # `changes` counts the scrapes in which the counter increased, so one failure that affects many partitions counts once.
+      # Only planned moves and restarts have a `reason`.
       - alert: MillpondReplicaFlapping
-        expr: max by (job, replica) (changes(millpond_isr_shrinks_total[30m])) >= 3
+        expr: max by (job, replica) (changes(millpond_isr_shrinks_total{reason=""}[30m])) >= 3
         labels: {severity: warning}
         annotations:
           runbook_url: docs/operate/runbook.md#brokers-and-replicas

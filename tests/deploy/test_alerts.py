@@ -60,6 +60,7 @@ BY_BROKER: Final = {
     **{f'millpond_trouble{{kind="{kind}"}}': "0" for kind in HEALTH_PROBLEMS},
     "millpond_sync_failures_total": "0",
     'millpond_isr_shrinks_total{replica="2"}': "12",
+    'millpond_isr_shrinks_total{replica="2",reason="reassigned"}': "0+12",
     "millpond_disk_free_bytes": "100000000000-1000000",
     "millpond_unanswered_bytes": "1000",
     "millpond_unanswered_bytes_max": "64000000",

@@ -199,3 +199,18 @@ def test_the_buffer_drops_whole_indexes_beyond_its_bounds():
     assert (buffer.events[0].index, list(buffer.covered)) == (2, [(1, 2000)])
     buffer.add(2005, 2007, [event(2006, buffered.PARTITIONS_MAX), event(2007, 1)])
     assert ([it.index for it in buffer.events], list(buffer.covered)) == ([2007], [(2006, 2007)])
+
+
+def test_planned_moves_and_restarts_are_counted_apart_from_failures():
+    async def story(world: World, client: Client) -> None:
+        await client.admin.create_topic("orders", partitions=3)
+        restarted, removed = other_than_controller(world)
+        world.hosts[restarted].stop()
+        await within(30, lambda: world.hosts[restarted].broker is None)
+        world.hosts[restarted].start()
+        await within(30, lambda: all(len(state_of(world, "orders", it).isr) == 3 for it in range(3)))
+        await client.admin.reassign("orders", {0: [world.image.controller_id, restarted]}, wait=True)
+        shrinks = {key[1:]: count for key, count in counters(world).items() if key[0] == "isr_shrinks_total"}
+        assert shrinks == {(str(restarted), "broker_stopping"): 3, (str(removed), "reassigned"): 1}
+
+    play(story)

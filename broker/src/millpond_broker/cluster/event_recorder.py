@@ -25,6 +25,8 @@ TOPICS_MAX: Final = 20
 
 _COMMON_ELECTIONS: Final = ("broker_fenced", "broker_stopping", "preferred", "unclean")
 """The counters that start at zero, so that Prometheus sees their first increase."""
+_PLANNED_REASONS: Final = ("reassigned", "broker_stopping")
+"""Replicas that leave an ISR for these reasons are counted under the label `reason`, which alerts exclude."""
 
 
 class EventRecorder:
@@ -43,7 +45,7 @@ class EventRecorder:
         self._is_live = False
         """Whether the changes are happening now. After a start, a broker first replays older ones."""
         self._elections = Counter[str](dict.fromkeys(_COMMON_ELECTIONS, 0))
-        self._isr_changes = Counter[tuple[str, int | None]]()
+        self._isr_changes = Counter[tuple[str, int | None, str]]()
 
     def follow(self, image: MetadataImage) -> None:
         """Record the changes since the previous image."""
@@ -80,7 +82,10 @@ class EventRecorder:
         if each.kind == "leader_elected":
             self._elections[each.reason or "clean"] += len(each.partitions)
         elif each.kind in ("isr_shrunk", "isr_expanded"):
-            self._isr_changes[each.kind, each.broker] += len(each.partitions)
+            is_planned = each.kind == "isr_shrunk" and each.reason in _PLANNED_REASONS
+            self._isr_changes[each.kind, each.broker, each.reason if is_planned else ""] += len(
+                each.partitions
+            )
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the counters of the elections and ISR changes that this broker has decided."""
@@ -88,8 +93,14 @@ class EventRecorder:
             yield "leader_elections_total", {"reason": reason}, count
         for replica in self._metadata.image.brokers:
             labels = {"replica": str(replica)}
-            yield "isr_shrinks_total", labels, self._isr_changes["isr_shrunk", replica]
-            yield "isr_expansions_total", labels, self._isr_changes["isr_expanded", replica]
+            yield "isr_shrinks_total", labels, self._isr_changes["isr_shrunk", replica, ""]
+            for reason in _PLANNED_REASONS:
+                yield (
+                    "isr_shrinks_total",
+                    labels | {"reason": reason},
+                    self._isr_changes["isr_shrunk", replica, reason],
+                )
+            yield "isr_expansions_total", labels, self._isr_changes["isr_expanded", replica, ""]
 
 
 def _log_event(each: Event, level: int) -> None:
