@@ -15,6 +15,7 @@ import json
 import logging
 import sys
 import traceback
+from collections import Counter
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
@@ -26,6 +27,20 @@ VALUE_CHARACTERS_MAX: Final = 8_000
 beginning."""
 LINE_CHARACTERS_MAX: Final = 64_000
 """The limit for a line. Log collectors truncate or drop longer ones, which are then not valid JSON."""
+SUMMARIZED: Final = frozenset(
+    (
+        "replica_not_written",
+        "stepped_aside",
+        "no_checkpoint",
+        "not_retained",
+        "not_cleaned",
+        "inventory_not_written",
+        "journal_ends_not_written",
+        "key_index_not_stored",
+    )
+)
+"""The warnings that a full disk causes for each partition or retry."""
+SUMMARY_SECONDS: Final = 60.0
 
 _FIELDS: Final = "millpond_fields"
 """The attribute of a log record that holds the fields of its event."""
@@ -47,6 +62,8 @@ def configure(level: int | str = logging.INFO, stream: TextIO | None = None) -> 
             old.flush()
     root.addHandler(handler)
     root.setLevel(level)
+    if root.level > logging.DEBUG:
+        handler.addFilter(Summaries())
     logging.getLogger("grpc").setLevel(max(root.level, logging.INFO))  # its debug lines come with every call
     logging.captureWarnings(capture=True)
 
@@ -60,6 +77,25 @@ def event(logger: logging.Logger, level: int, name: str, /, **fields: object) ->
         if level >= logging.WARNING and name in MESSAGES:
             fields = {"message": MESSAGES[name], **fields}
         logger.log(level, "%s", name, extra={_FIELDS: fields})
+
+
+class Summaries(logging.Filter):
+    """Passes each SUMMARIZED event once in SUMMARY_SECONDS, with the number that were left out before it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._passed_at: dict[str, float] = {}
+        self._left_out = Counter[str]()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if not hasattr(record, _FIELDS) or (name := record.getMessage()) not in SUMMARIZED:
+            return True
+        if 0 <= record.created - self._passed_at.get(name, float("inf")) < SUMMARY_SECONDS:
+            self._left_out[name] += 1
+            return False
+        self._passed_at[name] = record.created
+        getattr(record, _FIELDS)["left_out"] = self._left_out.pop(name, 0)
+        return True
 
 
 class JsonLines(logging.Formatter):

@@ -31,6 +31,10 @@ for example with a new leader.
 """
 QUIET_SECONDS: Final = 60.0
 """A topic counts as refusing until it has refused nothing for this long."""
+STORAGE_FULL_QUIET_SECONDS: Final = 5.0
+"""The same for STORAGE_FULL. Producers retry it every second, so a short pause shows that writes work again,
+here or on a new leader. A disk that stays full is a health problem of its own.
+"""
 COUNTS_MAX: Final = 2000
 """The most pairs of topic and cause that are counted, since callers can name any topic id. Beyond that, the
 pair whose last refusal is the oldest is forgotten.
@@ -41,8 +45,12 @@ pair whose last refusal is the oldest is forgotten.
 class _Count:
     total: int = 0
     recent: int = 0
-    """The refusals since the last pause of QUIET_SECONDS."""
+    """The refusals since the topic was last quiet."""
     last_at: float = 0.0
+
+    def is_recent(self, code: ErrorCode, now: float) -> bool:
+        quiet_seconds = STORAGE_FULL_QUIET_SECONDS if code is ErrorCode.STORAGE_FULL else QUIET_SECONDS
+        return now - self.last_at < quiet_seconds
 
 
 class Refusals:
@@ -61,7 +69,7 @@ class Refusals:
         count = self._counts.pop(key, None) or _Count()
         if len(self._counts) >= COUNTS_MAX:
             del self._counts[next(iter(self._counts))]
-        count.recent = 1 + (count.recent if now - count.last_at < QUIET_SECONDS else 0)
+        count.recent = 1 + (count.recent if count.is_recent(code, now) else 0)
         count.total = count.total + 1
         count.last_at = now
         self._counts[key] = count
@@ -73,10 +81,10 @@ class Refusals:
     def recent(self, now: float) -> Mapping[bytes, Mapping[str, int]]:
         """Return the counts of the causes for which a topic still refuses writes, by topic id and cause.
 
-        Each count begins after the last pause of QUIET_SECONDS.
+        Each count begins after the topic was last quiet.
         """
         found: dict[bytes, dict[str, int]] = {}
         for (topic_id, code), count in self._counts.items():
-            if now - count.last_at < QUIET_SECONDS:
+            if count.is_recent(code, now):
                 found.setdefault(topic_id, {})[code.value] = count.recent
         return found

@@ -55,6 +55,30 @@ def the_line(stream: io.StringIO) -> dict[str, Any]:
     return line
 
 
+@pytest.mark.parametrize(("level", "left_out"), [("INFO", [0, 119, 119]), ("DEBUG", [None] * 250)])
+def test_the_warnings_of_a_full_disk_are_summarized(
+    stream: io.StringIO, monkeypatch: pytest.MonkeyPatch, level: str, left_out: list[int | None]
+) -> None:
+    times = (number / 2 for number in range(250) for _ in range(2))
+
+    def set_time(record: logging.LogRecord) -> bool:
+        record.created = next(times)
+        return True
+
+    monkeypatch.setattr(log, "filters", [set_time])
+    configure(level, text := io.StringIO())
+    try:
+        for _ in range(250):
+            event(log, logging.WARNING, "replica_not_written")
+            event(log, logging.ERROR, "log_failed")
+    finally:
+        configure(stream=stream)
+    lines = [json.loads(line) for line in text.getvalue().splitlines()]
+    assert [line.get("left_out") for line in lines if line["event"] == "replica_not_written"] == left_out
+    assert sum(line["event"] == "log_failed" for line in lines) == 250
+    assert MESSAGES.keys() >= logs.SUMMARIZED
+
+
 def test_an_event_is_one_object_with_its_fields(stream: io.StringIO) -> None:
     event(log, logging.WARNING, "log_reopened", log_end=7, path="/x")
     line = the_line(stream)

@@ -2,7 +2,7 @@
 
 from millpond.wire.activity import bucket_names, percentile
 from millpond.wire.errors import ErrorCode
-from millpond_broker.observe.refusals import COUNTS_MAX, QUIET_SECONDS, Refusals
+from millpond_broker.observe.refusals import COUNTS_MAX, QUIET_SECONDS, STORAGE_FULL_QUIET_SECONDS, Refusals
 
 
 def test_a_topic_refuses_until_it_has_been_quiet():
@@ -16,6 +16,15 @@ def test_a_topic_refuses_until_it_has_been_quiet():
     refusals.add(b"t", ErrorCode.QUEUE_FULL, later)
     assert refusals.recent(later) == {b"t": {"QUEUE_FULL": 1}}
     assert list(refusals.totals()) == [(b"t", ErrorCode.QUEUE_FULL, 3)]
+
+
+def test_a_full_disk_is_listed_only_while_producers_retry():
+    refusals = Refusals()
+    refusals.add(b"t", ErrorCode.FORBIDDEN, 0)
+    for now in range(10):
+        refusals.add(b"t", ErrorCode.STORAGE_FULL, now)
+    assert refusals.recent(10) == {b"t": {"FORBIDDEN": 1, "STORAGE_FULL": 10}}
+    assert refusals.recent(9 + STORAGE_FULL_QUIET_SECONDS) == {b"t": {"FORBIDDEN": 1}}
 
 
 def test_the_stalest_count_makes_room():
