@@ -45,6 +45,25 @@ def test_brokers_are_listed_with_their_state(console, cluster):
     expect(page.get_by_text("Nothing matches the filter.")).to_be_visible()
 
 
+def test_an_overload_is_not_all_well_before_the_findings_are_refreshed(console, gateway):
+    page = console.open("/brokers")
+    page.route("**/v1/attention?*", lambda route: route.fulfill(json={"items": [], "total": 0}))
+    page.get_by_role("link", name="Overview").click()
+    expect(page.locator(".all-well")).to_be_visible()
+    idle = dict.fromkeys(("requests", "batches", "deliveries", "bytes_in", "bytes_out"), 0)
+    clients = [
+        {"client_id": name, **{f"{key}_per_second": rate for key, rate in (idle | rates).items()}}
+        for name, rates in (("dashboards", {"deliveries": 10_000}), ("prices", {"batches": 100}))
+    ]
+    load = gateway.ok("GET", "/v1/cluster/load")
+    load["brokers"][0] |= {"overloaded": True, "clients": clients}
+    page.route("**/v1/cluster/load?*", lambda route: route.fulfill(json=load))
+    expect(page.locator(".all-well")).to_have_count(0)
+    page.get_by_role("link", name="dashboards").click()
+    expect(page.get_by_role("row").nth(1)).to_contain_text("dashboards")
+    console.check("clients")
+
+
 def test_a_broker_that_is_down_needs_attention(console):
     console.expect_refusal(503)
     with LocalCluster(2, voters=1) as cluster, running(cluster.bootstrap) as gateway:
