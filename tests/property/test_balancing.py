@@ -7,8 +7,8 @@ import pytest
 
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond_broker.core.cluster.balancer import SETTLE_MS
+from millpond_broker.core.replication.throttle import Throttle
 from millpond_broker.replication import replica_manager
-from millpond_broker.replication.leader_stream import CatchUpThrottle
 from tests.sim.cluster.script import play, state_of, values_of, within
 
 SETTLE_SECONDS = SETTLE_MS / 1000
@@ -145,10 +145,7 @@ def test_the_copy_of_a_partition_that_refuses_writes_leaves_no_debt_for_later_co
         await client.admin.reassign("small", {0: (1, 3, 4)})
         await within(30, lambda: 4 in state_of(world, "small").isr)
 
-    def slow_throttle(_rate, *others):
-        return CatchUpThrottle(64 << 10, *others)
-
-    monkeypatch.setattr(replica_manager, "CatchUpThrottle", slow_throttle)
+    monkeypatch.setattr(replica_manager, "Throttle", lambda _rate: Throttle(64 << 10))
     play(story, brokers=4)
 
 

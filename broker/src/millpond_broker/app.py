@@ -388,6 +388,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         maintenance_seconds=limits.upkeep_ms / 1000,
         reserve_bytes=_reserve_bytes(config),
         idempotency_bytes_max=limits.idempotency_bytes_max,
+        catch_up_bytes_per_second=limits.catch_up_bytes_per_second,
         scrub=ScrubOptions(
             bytes_per_second=limits.scrub_bytes_per_second, pause_seconds=limits.scrub_pause_ms / 1000
         ),

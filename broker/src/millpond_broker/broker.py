@@ -477,6 +477,7 @@ class Broker:
                 limits=options.limits,
                 logs_at_once=1 if self._logs is None else LOGS_AT_ONCE,
                 scrub=options.scrub,
+                catch_up_bytes_per_second=options.catch_up_bytes_per_second,
                 idempotency_bytes_max=options.idempotency_bytes_max,
             ),
             self._files,
@@ -577,6 +578,7 @@ class Broker:
             self.health_monitor.check_space(self._reserve, partitions)
             self.health_monitor.check_states(partitions.active, partitions.syncer, self._files)
             self.health_monitor.check_set_aside(partitions.set_aside)
+            self.health_monitor.check_catch_up(partitions.losing_ground())
             self.health_monitor.check_peers(partitions.unreached())
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
             self.health_monitor.check_clock_skew(self._clock, is_serving=is_serving)

@@ -8,6 +8,7 @@ from pathlib import Path
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.webhook import Network
+from millpond_broker.core.replication.throttle import CATCH_UP_BYTES_PER_SECOND
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX
 from millpond_broker.replication.scrubber import ScrubOptions
@@ -43,6 +44,8 @@ class BrokerOptions:
     """The free space that new work may not take (rule 73)."""
     idempotency_bytes_max: int = IDEMPOTENCY_BYTES_MAX
     """The memory for the idempotency keys of all replicas."""
+    catch_up_bytes_per_second: int = CATCH_UP_BYTES_PER_SECOND
+    """The throttle that all replicas share while they catch up from this broker (rule 79)."""
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
     """The options for verifying logs in the background."""
     security_required: bool = False

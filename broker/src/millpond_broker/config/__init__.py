@@ -27,6 +27,7 @@ from millpond.wire.text_files import NotText, text_of
 from millpond_broker.config.address import Address, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, REPLICATION_LEVEL
+from millpond_broker.core.replication.throttle import CATCH_UP_BYTES_PER_SECOND
 
 ENVIRONMENT_PREFIX: Final = "MILLPOND_"
 FILE_BYTES_MAX: Final = 1 << 20
@@ -274,6 +275,9 @@ class LimitsConfig:
     upkeep_ms: int = _integer_setting(100, 3_600_000, default=10_000)
     """How often the broker applies retention and retries failed partitions. Each round covers all partitions
     that have changed, and 256 idle ones."""
+    catch_up_bytes_per_second: int = _integer_setting(64 << 10, 1 << 40, default=CATCH_UP_BYTES_PER_SECOND)
+    """The rate at which this broker sends their backlog to new and returning replicas, in total. New writes
+    are replicated on top of it. Raise it to shorten restarts and moves, or lower it to protect clients."""
     scrub_bytes_per_second: int = _integer_setting(0, 1 << 30, default=4 << 20)
     """The rate at which the broker scans its logs in the background to detect corruption while other replicas
     are intact. The default covers a terabyte in three days. 0 disables scrubbing."""

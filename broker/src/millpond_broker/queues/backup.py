@@ -25,6 +25,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
+from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.known_lines import KnownLines
 from millpond_broker.core.cluster.internal_topics import check_not_internal
@@ -243,6 +244,7 @@ class Restoring:
         except (StorageFailed, CorruptBatch) as error:
             self._handle_log_failure(partition, error)
             raise
+        partition.written_bytes += len(data) + FRAME_BYTES * len(batches.headers)
         partition.note_restored(log.log_end)
         self._partitions.request_sync(partition)
         partition.advance()

@@ -29,6 +29,7 @@ All replicas of the broker:
 Other brokers:
 
     leader_stream           the streams from followers: responses and pushes
+    catch_up                throttles the pushes to replicas that are not in sync
     follower_stream         the streams to leaders
     isr_requests            asks the controller to shrink or expand an ISR, or to end a leadership
     recovered               tells the controller what the logs have after a stop

@@ -22,6 +22,7 @@ from millpond_broker.core.cluster.health_problems import (
     HealthProblem,
     HealthProblemKind,
     Symptom,
+    first_names,
     summary,
 )
 from millpond_broker.core.replication.isr import CommittedPartitionState
@@ -53,6 +54,7 @@ election has lost no records."""
 _WARNINGS: Final = (
     HealthProblemKind.ELECTION_IN_DOUBT,
     HealthProblemKind.OVERLOADED,
+    HealthProblemKind.LOSING_GROUND,
     HealthProblemKind.DISK_LOW,
     HealthProblemKind.QUEUE_UNATTENDED,
     HealthProblemKind.DEAD_LETTERS_EXPIRE,
@@ -185,6 +187,11 @@ class HealthMonitor:
             self.report(HealthProblemKind.PEER_UNREACHABLE, reason=", ".join(names))
         else:
             self.clear(HealthProblemKind.PEER_UNREACHABLE)
+
+    def check_catch_up(self, losing: Iterable[tuple[Partition, int]]) -> None:
+        """Report the followers, each after its partition, that keep falling further behind (rule 79)."""
+        names = [f"{_partition_label(partition.name)} on broker {follower}" for partition, follower in losing]
+        self.announce(HealthProblemKind.LOSING_GROUND, first_names(names))
 
     def check_clock_skew(self, clock: ClusterClock, *, is_serving: bool) -> None:
         """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""

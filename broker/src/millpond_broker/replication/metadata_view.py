@@ -6,9 +6,10 @@ itself may be newer. Only `replica_manager` moves the view to another image; the
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
-from millpond_broker.core.metadata.balancing import rate_of_each_move
+from millpond_broker.core.metadata.balancing import running_copies, throttle_of_moves
 from millpond_broker.core.metadata.commands import REPLICA_FETCH_LEVEL
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.topics import EPOCH_MAX
@@ -33,13 +34,13 @@ class MetadataView:
         self._incarnation = incarnation
         self.image: MetadataImage = EMPTY
         # Computed from `image` when the first move needs it.
-        self._rate_of_each_move: int | None = None
+        self._running_copies: Counter[int] | None = None
 
     def move_to(self, image: MetadataImage) -> None:
         """Answer from a newer image."""
         assert image.version >= self.image.version, "metadata only goes forward"
         self.image = image
-        self._rate_of_each_move = None
+        self._running_copies = None
 
     # --- brokers --------------------------------------------------------------------------------------
 
@@ -116,17 +117,18 @@ class MetadataView:
         return None
 
     def rate_of_move(self, key: Key, follower: int) -> int | None:
-        """Return the bytes a second for a follower that a reassignment is adding, while balancing shares its
-        throttle among the moves (rule 55). Return None for any other follower.
+        """Return a follower's share of the throttle of its move, in bytes per second (rule 79). Return None
+        unless a throttled move is adding the follower.
         """
-        topic_id, number = key
-        topic = self.image.topics.get(topic_id)
-        is_being_added = topic is not None and follower in topic.partitions[number].adding
-        if not is_being_added or not self.image.balancing.guards_moves:
+        state = self.state_of(key)
+        if state is None or follower not in state.adding:
             return None
-        if self._rate_of_each_move is None:
-            self._rate_of_each_move = rate_of_each_move(self.image)
-        return self._rate_of_each_move
+        throttle = throttle_of_moves(self.image, self.topic_of(key))
+        if throttle is None:
+            return None
+        if self._running_copies is None:
+            self._running_copies = running_copies(self.image)
+        return max(1, throttle // max(1, self._running_copies[throttle]))
 
     # --- the replicas to fetch from -------------------------------------------------------------------
 

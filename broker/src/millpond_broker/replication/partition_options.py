@@ -33,9 +33,7 @@ class PartitionOptions:
     batches: BatchSettings = AS_SENT
     """How the leader changes a batch before it appends the batch."""
     catch_up_rate: int | None = None
-    """The bytes a second that are pushed to each replica that is not in sync. With None, only the broker's
-    limit for all partitions applies.
-    """
+    """The topic's hard limit for each replica that is not in sync, or a rebalance's throttle (rule 79)."""
     is_restoring: bool = False
     """The topic is being restored: only the restore writes to the partition, and nobody reads it."""
     has_transactions: bool = True

@@ -70,6 +70,8 @@ RESERVED_WATCHES: Final = {"millpond-gateway": 50, "millpond-cli": 100}
 client ID. A watch is the only stream that they need to show a cluster's status. The gateway also connects for
 its Kafka, MQTT and HTTP clients, so it cannot take the whole reserve.
 """
+_WARNING_KINDS: Final = (HealthProblemKind.OVERLOADED, HealthProblemKind.LOSING_GROUND)
+"""The health problems that are listed in `warnings`, and not in `troubles`."""
 
 
 class ControllerContact:
@@ -181,7 +183,7 @@ class MetadataService:
                 is_stream_limit = (
                     kind is HealthProblemKind.LIMIT_NEAR and self._broker.is_only_near_stream_limit
                 )
-                is_warning = kind is HealthProblemKind.OVERLOADED or is_stream_limit
+                is_warning = is_stream_limit or kind in _WARNING_KINDS
                 listed = cluster.warnings if is_warning else cluster.troubles
                 listed.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
         return cluster

@@ -34,6 +34,7 @@ ALIKE_MAX: Final = 3
 _MILD_HEALTH_PROBLEMS: Final = (
     "disk_low",
     "overloaded",
+    "losing_ground",
     "queue_unattended",
     "dead_letters_expire",
     "group_unattended",

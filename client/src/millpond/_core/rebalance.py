@@ -11,6 +11,7 @@ from zlib import crc32
 
 from millpond._core.cluster_view import TopicView
 from millpond.wire.names import is_reserved_name
+from millpond.wire.rebalance_throttle import SHARED_THROTTLE_LEVEL, encode_throttle
 from millpond.wire.record import TopicPartition
 from millpond.wire.spread import Spread, with_leader
 
@@ -32,13 +33,16 @@ class Move(NamedTuple):
         return not {*self.after} <= {*self.before}
 
 
-def limit(rate: int) -> int:
-    """Return the `catch_up_rate` that limits copying to `rate` bytes a second during a rebalance.
+def limit(throttle: int, at_once: int, feature_level: int) -> int:
+    """Return the `catch_up_rate` for a rebalance with this throttle. Older brokers cannot share a throttle,
+    so each of the `at_once` moves gets a fixed part of it as a hard limit.
 
     The value is made odd, while people set round numbers. So `is_left` can recognise it even after the
     rebalance was killed.
     """
-    return rate | 1
+    if feature_level >= SHARED_THROTTLE_LEVEL:
+        return encode_throttle(throttle)
+    return throttle // at_once | 1
 
 
 def is_left(catch_up_rate: str) -> bool:

@@ -59,8 +59,8 @@ class RebalanceProgress:
     moving now.
     """
     is_stuck: bool = False
-    """Whether there has been no progress for a minute, for example because producers write faster than
-    `throttle` lets replicas copy.
+    """Whether there has been no progress for a minute, for example because producers write faster than a
+    topic's `catch_up_rate` lets replicas copy.
     """
     waiting: Mapping[TopicPartition, str] = field(default_factory=dict)
     """The partitions whose moves are blocked, each with the reason."""
@@ -74,7 +74,7 @@ class Balancing(AsDict):
     replace_after: float
     """Seconds that a broker must be down before its replicas are rebuilt on other brokers."""
     throttle: int
-    """The maximum copy rate of all moves together, in bytes per second."""
+    """The copy rate that all moves share, in bytes per second. New writes are replicated on top of it."""
     status: str
     """A human-readable line that starts with `"off"`, `"starting"`, `"balanced"`, `"moving"`, `"resting"` or
     `"waiting"`.
@@ -106,7 +106,8 @@ class RebalanceAdmin:
             on: Whether balancing is enabled. None leaves it unchanged.
             replace_after: Seconds that a broker must be down before its replicas are rebuilt on other
                 brokers. None leaves it unchanged.
-            throttle: The maximum copy rate, in bytes per second. None leaves it unchanged.
+            throttle: The copy rate that all moves share, in bytes per second. New writes are replicated on
+                top of it. None leaves it unchanged.
             timeout: Seconds to wait. None uses the client's timeout.
 
         Raises:
@@ -157,8 +158,9 @@ class RebalanceAdmin:
             replicas: A new replication factor for every partition, including those that are added later.
                 Where this changes a topic's factor, its `min_insync` becomes a majority of the replicas. None
                 sets no new factor.
-            throttle: The maximum copy rate, in bytes per second. It does not apply to topics with their own
-                `catch_up_rate`. None means no limit.
+            throttle: The copy rate that all moves share, in bytes per second. New writes are replicated on
+                top of it. It does not apply to topics with their own `catch_up_rate`. None sets no throttle,
+                but the brokers' `limits.catch_up_bytes_per_second` always applies.
             at_once: The number of partitions to move concurrently.
             dry_run: Change nothing, and only return the planned moves.
             on_progress: Called with a `RebalanceProgress` about once per second.
@@ -216,7 +218,9 @@ class RebalanceAdmin:
             min_insync: The new `min_insync`. None means a majority if the replication factor changes, and the
                 current value otherwise. Unless it is lower than `replicas`, the topic rejects writes while
                 any of its brokers restarts.
-            throttle: The maximum copy rate, in bytes per second. None means no limit.
+            throttle: The copy rate that all moves share, in bytes per second. New writes are replicated on
+                top of it. It does not apply to topics with their own `catch_up_rate`. None sets no throttle,
+                but the brokers' `limits.catch_up_bytes_per_second` always applies.
             dry_run: Change nothing, and only return the planned moves.
             on_progress: Called with a `RebalanceProgress` about once per second.
             timeout: Seconds to wait. Moves that have started continue after a timeout.
@@ -268,7 +272,7 @@ class RebalanceAdmin:
         moved = {move.topic: topics[move.topic] for move in moves if move.is_copy}
         try:
             if throttle is not None:
-                await self._set_throttle(moved, throttle // at_once)
+                await self._set_throttle(moved, limit(throttle, at_once, self._connection.view.feature_level))
             await self._run_moves(moves, at_once, on_progress, deadline)
         finally:
             if throttle is not None:
@@ -315,7 +319,7 @@ class RebalanceAdmin:
                     name,
                     self._connection.deadline(None),
                     partitions=None,
-                    config={} if rate is None else {"catch_up_rate": str(limit(rate))},
+                    config={} if rate is None else {"catch_up_rate": str(rate)},
                     unset=("catch_up_rate",) if rate is None else (),
                     min_insync=None,
                 )

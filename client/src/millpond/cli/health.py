@@ -467,6 +467,13 @@ _HEALTH_PROBLEM_TEXTS: Final = {
             " millpond cluster rebalance{b}. If its CPU is below 80%, look for a CPU limit or other programs"
         ),
     ),
+    "losing_ground": (
+        "with a follower that is losing ground",
+        (
+            "raise or unset the topic's catch_up_rate, if it has one (millpond topic describe TOPIC{b})."
+            " Otherwise check both brokers' disk, network and CPU, or slow the producers down"
+        ),
+    ),
     "disk_low": ("running out of disk space", "enlarge the disk, or let topics keep less"),
     "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
     "disk_slow": (
@@ -549,6 +556,7 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
     "address_unreachable",
     "election_in_doubt",
     "overloaded",
+    "losing_ground",
     "disk_low",
     "queue_unattended",
     "dead_letters_expire",

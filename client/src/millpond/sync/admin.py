@@ -259,7 +259,8 @@ class Admin:
         on: Whether balancing is enabled. None leaves it unchanged.
         replace_after: Seconds that a broker must be down before its replicas are rebuilt on other
             brokers. None leaves it unchanged.
-        throttle: The maximum copy rate, in bytes per second. None leaves it unchanged.
+        throttle: The copy rate that all moves share, in bytes per second. New writes are replicated on
+            top of it. None leaves it unchanged.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Raises:
@@ -280,8 +281,9 @@ class Admin:
         replicas: A new replication factor for every partition, including those that are added later.
             Where this changes a topic's factor, its `min_insync` becomes a majority of the replicas. None
             sets no new factor.
-        throttle: The maximum copy rate, in bytes per second. It does not apply to topics with their own
-            `catch_up_rate`. None means no limit.
+        throttle: The copy rate that all moves share, in bytes per second. New writes are replicated on
+            top of it. It does not apply to topics with their own `catch_up_rate`. None sets no throttle,
+            but the brokers' `limits.catch_up_bytes_per_second` always applies.
         at_once: The number of partitions to move concurrently.
         dry_run: Change nothing, and only return the planned moves.
         on_progress: Called with a `RebalanceProgress` about once per second.
@@ -309,7 +311,9 @@ class Admin:
         min_insync: The new `min_insync`. None means a majority if the replication factor changes, and the
             current value otherwise. Unless it is lower than `replicas`, the topic rejects writes while
             any of its brokers restarts.
-        throttle: The maximum copy rate, in bytes per second. None means no limit.
+        throttle: The copy rate that all moves share, in bytes per second. New writes are replicated on
+            top of it. It does not apply to topics with their own `catch_up_rate`. None sets no throttle,
+            but the brokers' `limits.catch_up_bytes_per_second` always applies.
         dry_run: Change nothing, and only return the planned moves.
         on_progress: Called with a `RebalanceProgress` about once per second.
         timeout: Seconds to wait. Moves that have started continue after a timeout.

@@ -79,6 +79,7 @@ def test_settings_that_are_not_given_have_the_documented_defaults() -> None:
     assert (config.cluster.peer_listen, config.http.listen) == ("0.0.0.0:7071", "127.0.0.1:7072")
     assert config.limits == LimitsConfig()
     assert (config.limits.batch_bytes_max, config.limits.produce_bytes_max) == (4 << 20, 64 << 20)
+    assert config.limits.catch_up_bytes_per_second == 64 << 20
 
 
 def test_a_file_sets_everything(tmp_path: Path) -> None:

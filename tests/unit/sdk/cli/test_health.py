@@ -163,7 +163,7 @@ def test_health_problems_that_brokers_report_are_problems_of_the_cluster() -> No
 
 
 def test_a_throttle_that_a_rebalance_left_behind_is_reported_with_the_command_that_removes_it() -> None:
-    throttled = replace(topic(WELL), config={"catch_up_rate": str(limit(1000))})
+    throttled = replace(topic(WELL), config={"catch_up_rate": str(limit(1000, 10, 26))})
     (problem,) = problems_of(told(THREE, throttled, topic(WELL)))
     assert (problem.name, problem.first, problem.harmful) == ("throttled", ("t",), False)
     assert "millpond cluster rebalance --cancel" in problem.do

@@ -5,8 +5,7 @@ So a new controller needs no state to go on, and each step takes one pass over t
 
 `Balancer.plan` runs whenever the controller has no more urgent command to propose.
 
-All moves share the throttle, also those begun by hand, unless their topic has a `catch_up_rate`. It limits
-only the copying of records that existed when a move began, so that the move of a busy partition ends too.
+All moves share the throttle, even manual ones, unless their topic has a `catch_up_rate` (rule 79).
 Partitions that refuse writes are copied beside the other moves, and are not throttled.
 """
 

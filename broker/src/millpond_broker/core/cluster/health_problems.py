@@ -37,6 +37,7 @@ class HealthProblemKind(enum.StrEnum):
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
     OVERLOADED = "overloaded"
+    LOSING_GROUND = "losing_ground"
     DISK_LOW = "disk_low"
     QUEUE_UNATTENDED = "queue_unattended"
     DEAD_LETTERS_EXPIRE = "dead_letters_expire"
@@ -86,6 +87,7 @@ _DESCRIPTIONS: Final[Mapping[HealthProblemKind, str]] = MappingProxyType(
         HealthProblemKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         HealthProblemKind.CERTIFICATE: "the certificate needs attention",
         HealthProblemKind.OVERLOADED: "requests are delayed",
+        HealthProblemKind.LOSING_GROUND: "replicas are copied more slowly than producers write",
         HealthProblemKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
         HealthProblemKind.DEAD_LETTERS_EXPIRE: "dead letters will soon be deleted",
         HealthProblemKind.GROUP_UNATTENDED: "a group with unread records has long had no members",

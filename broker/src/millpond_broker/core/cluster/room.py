@@ -26,6 +26,7 @@ LASTING: Final = frozenset(
         HealthProblemKind.ADDRESS_UNREACHABLE,
         HealthProblemKind.CERTIFICATE,
         HealthProblemKind.OVERLOADED,
+        HealthProblemKind.LOSING_GROUND,
         HealthProblemKind.DISK_LOW,
         HealthProblemKind.QUEUE_UNATTENDED,
         HealthProblemKind.DEAD_LETTERS_EXPIRE,

@@ -1,13 +1,16 @@
-"""The command that changes the settings of automatic balancing, and the throttle of its moves (rule 55)."""
+"""The command that configures automatic balancing, and the throttles of moves (rules 55, 79)."""
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import asdict, replace
 from typing import Any, Final
 
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.metadata.commands import SetBalancing
-from millpond_broker.core.metadata.image import MOVES_AT_ONCE, MetadataImage
+from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Applied
 
 REPLACE_AFTER_MS_MIN: Final = 10_000
@@ -42,16 +45,27 @@ def has_moves(image: MetadataImage) -> bool:
     return any(partition.adding for topic in image.topics.values() for partition in topic.partitions)
 
 
-def rate_of_each_move(image: MetadataImage) -> int:
-    """Return the bytes a second that each throttled move may copy.
-
-    The moves share the cluster's rate equally, so a single move gets all of it. The rate is divided by at
-    most `MOVES_AT_ONCE`: further moves, which an administrator has started, do not lower the share. Moves of
-    partitions that refuse writes are not throttled, and take no share.
+def throttle_of_moves(image: MetadataImage, topic: TopicImage) -> int | None:
+    """Return the throttle that a topic's moves share with others: that of a rebalance, or else that of
+    balancing. Return None if there is neither, or if the topic has a hard limit.
     """
-    copies = 0
+    if topic.config.catch_up_rate is not None:
+        return decode_throttle(topic.config.catch_up_rate)
+    return image.balancing.rate if image.balancing.guards_moves else None
+
+
+def running_copies(image: MetadataImage) -> Counter[int]:
+    """Return how many new replicas share each throttle.
+
+    A copy that lacks a leader or a running target takes no share. Nor does that of a partition that rejects
+    writes, since it is not throttled.
+    """
+    alive = running(image)
+    copies: Counter[int] = Counter()
     for topic in image.topics.values():
+        if (throttle := throttle_of_moves(image, topic)) is None:
+            continue
         for partition in topic.partitions:
-            if partition.adding and not topic.refuses_writes(partition):
-                copies += len(set(partition.adding).difference(partition.isr))
-    return image.balancing.rate // min(max(copies, 1), MOVES_AT_ONCE)
+            if partition.adding and partition.leader is not None and not topic.refuses_writes(partition):
+                copies[throttle] += len(alive.intersection(partition.adding).difference(partition.isr))
+    return copies

@@ -429,7 +429,7 @@ def drain(common: CommonOptions, broker: int) -> None:
     "--throttle",
     type=click.FloatRange(0, 1e6, min_open=True),
     metavar="MIB",
-    help="Copy rate limit, in MiB per second.  [initially: 20]",
+    help="Copy rate for all moves, in MiB per second, on top of new writes.  [initially: 20]",
 )
 @common
 def balance(
@@ -474,7 +474,7 @@ def balance(
     "--throttle",
     type=click.FloatRange(0, min_open=True),
     metavar="MIB",
-    help="Copy rate limit, in MiB per second.",
+    help="Copy rate for all moves, in MiB per second, on top of new writes.",
 )
 @click.option(
     "--at-once",

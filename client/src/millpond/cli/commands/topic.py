@@ -232,7 +232,7 @@ def delete(common: CommonOptions, name: str) -> None:
     "--throttle",
     type=click.FloatRange(0, 1e6, min_open=True),
     metavar="MIB",
-    help="With --replicas: copy rate limit, in MiB per second.",
+    help="With --replicas: copy rate in MiB per second, on top of new writes.",
 )
 @common
 def alter(

@@ -11,7 +11,7 @@ from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.room import LogSize, Room
 from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import BrokerState
-from millpond_broker.core.metadata.balancing import rate_of_each_move
+from millpond_broker.core.metadata.balancing import running_copies
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SetBalancing
 from millpond_broker.core.metadata.image import MOVES_AT_ONCE, frozen
 from tests.support.builders.metadata import cluster, topic
@@ -216,4 +216,4 @@ def test_a_partition_that_stops_later_waits_for_no_throttled_move():
 def test_throttled_moves_share_the_whole_rate(throttled):
     bench = without_broker_5(*[(1, 2)] * throttled, (1,))
     assert len(plan_moves(bench)) == throttled + 1
-    assert rate_of_each_move(bench.cluster.image) == bench.cluster.image.balancing.rate // throttled
+    assert running_copies(bench.cluster.image) == {bench.cluster.image.balancing.rate: throttled}

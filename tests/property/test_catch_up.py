@@ -1,0 +1,111 @@
+"""Replicas that catch up under a throttle while producers write faster, on simulated brokers (rule 79)."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from millpond.cli.health import problems_of
+from millpond.wire.rebalance_throttle import encode_throttle
+from tests.sim.cluster import world as worlds
+from tests.sim.cluster.script import health_problems, play, replica, state_of, within
+
+RATE = 64 << 10
+BATCH_BYTES = 32 << 10
+
+
+async def fill(client, seconds, partition=0):
+    """Write a backlog that takes this long to copy at RATE."""
+    async with client.producer(compression="none") as producer:
+        for _ in range(seconds * RATE // BATCH_BYTES):
+            await producer.send("t", bytes(BATCH_BYTES), partition=partition)
+
+
+@asynccontextmanager
+async def writing_at_twice_the_rate(client):
+    async def write():
+        while True:
+            await producer.send("t", bytes(BATCH_BYTES), partition=0)
+            await asyncio.sleep(BATCH_BYTES / (2 * RATE))
+
+    async with client.producer(compression="none") as producer:
+        writer = asyncio.ensure_future(write())
+        yield
+        assert not writer.done()
+        writer.cancel()
+        await asyncio.wait([writer])
+
+
+@pytest.mark.parametrize("seconds_of_partitions", [(10,), (8, 1, 1)])
+def test_the_copies_of_a_rebalance_share_its_whole_throttle_on_top_of_new_writes(seconds_of_partitions):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=len(seconds_of_partitions), replicas=1)
+        for partition, seconds in enumerate(seconds_of_partitions):
+            await fill(client, seconds, partition)
+        async with writing_at_twice_the_rate(client):
+            began = world.loop.time()
+            await client.admin.set_replicas("t", 3, throttle=RATE, timeout=60)
+            assert 16 < world.loop.time() - began < 23, "two copies of 10 s each"
+        assert (await client.admin.describe_topic("t")).config["catch_up_rate"] == "-1"
+
+    play(story)
+
+
+def test_a_move_to_a_stopped_broker_takes_no_share():
+    async def story(world, client):
+        config = {"catch_up_rate": encode_throttle(RATE)}
+        await client.admin.create_topic("t", partitions=2, replicas=1, config=config)
+        await client.admin.reassign("t", {0: [1], 1: [1]}, wait=True)
+        await fill(client, 10, partition=0)
+        await fill(client, 10, partition=1)
+        await client.admin.reassign("t", {1: [1, 4]})
+        world.hosts[4].kill()
+        await within(30, lambda: world.image.brokers[4].is_lost)
+        await client.admin.reassign("t", {0: [1, 2]})
+        await within(12, lambda: 2 in state_of(world, "t").isr)
+
+    play(story, brokers=4)
+
+
+def test_a_returning_replica_catches_up_at_the_brokers_rate_on_top_of_new_writes(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1)
+        await client.admin.reassign("t", {0: [1, 2, 3]}, wait=True)
+        world.hosts[3].kill()
+        await within(30, lambda: 3 not in state_of(world, "t").isr)
+        await fill(client, 40)
+        async with writing_at_twice_the_rate(client):
+            world.hosts[3].start()
+            await asyncio.sleep(20)  # the first push is free, and can have 16 s
+            assert 3 not in state_of(world, "t").isr
+            assert not health_problems(world, "losing_ground")
+            await within(25, lambda: 3 in state_of(world, "t").isr)
+
+    def config_of(*arguments):
+        config = usual_config_of(*arguments)
+        return replace(config, limits=replace(config.limits, catch_up_bytes_per_second=RATE))
+
+    usual_config_of = worlds.config_of
+    monkeypatch.setattr(worlds, "config_of", config_of)
+    play(story)
+
+
+@pytest.mark.parametrize("limit", [RATE, RATE + 1])
+def test_a_topics_rate_is_a_hard_limit_and_a_replica_that_loses_ground_is_a_warning(limit):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, replicas=1, config={"catch_up_rate": limit})
+        await client.admin.reassign("t", {0: [1]}, wait=True)
+        await fill(client, 4)
+        async with writing_at_twice_the_rate(client):
+            began = world.loop.time()
+            await client.admin.reassign("t", {0: [1, 2]})
+            await within(20, lambda: health_problems(world, "losing_ground").keys() == {1})
+            assert replica(world, 2, "t").log.size_bytes < (world.loop.time() - began + 1.1) * limit
+            problems = {problem.name: problem for problem in problems_of(await client.admin.status())}
+            assert not problems["losing_ground"].harmful
+            await client.admin.alter_topic("t", config={"catch_up_rate": -1})
+            await within(5, lambda: 2 in state_of(world, "t").isr)
+            await within(2, lambda: not health_problems(world, "losing_ground"))
+
+    play(story)
