@@ -23,6 +23,7 @@ from tests.sim.mixed import (
     admins,
     backlogs,
     balancing,
+    catch_up,
     from_files,
     idempotency,
     ledger,
@@ -45,13 +46,20 @@ from tests.sim.mixed.writers import Scheduler, Writer
 TOPICS: Final = ("a", "b")
 """So few that features meet. The second one is compacted, if any is."""
 SEGMENT_BYTES: Final = 4096
-SHARES: Final = {"transactions": 0.85, "backlogs": 1.0, "balancing": 0.15, "journal loss": 0.3, "tasks": 0.3}
+SHARES: Final = {
+    "transactions": 0.85,
+    "backlogs": 1.0,
+    "balancing": 0.15,
+    "journal loss": 0.3,
+    "tasks": 0.3,
+    "catch-up": 0.25,
+}
 """Of the runs, those that have these features."""
 TASKS_FIRST_SEED: Final = 1000
-"""Earlier seeds are those of the quick tests, which run tasks apart."""
+"""Earlier seeds are those of the quick tests, which run tasks and throttled moves apart."""
 STANDBY_FIRST_SEED: Final = 100_000
-NOT_WITH_STANDBY: Final = frozenset({"tunnels", "balancing"})
-"""These replace parts of every broker, and know only one cluster."""
+NOT_WITH_STANDBY: Final = frozenset({"tunnels", "balancing", "catch-up"})
+"""These know only one cluster."""
 USUAL_WITH_STANDBY: Final = ("transactions", "groups", "schedules", "compaction", "letters")
 """These have state that a moment has to catch, so runs with a standby often have them."""
 
@@ -226,6 +234,7 @@ FEATURES: Final = (
     Feature("tour", admin_calls.begin, lambda context: context.own_topics.update(admin_calls.TOPICS)),
     Feature("tasks", orders.begin),
     Feature("standby", standby.begin, standby.shape),
+    Feature("catch-up", catch_up.begin, lambda context: context.own_topics.update(catch_up.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
@@ -237,7 +246,7 @@ def drawn(seed: int) -> frozenset[str]:
     chosen = whole(name for name in NAMES if random.random() < SHARES.get(name, share))
     if seed < STANDBY_FIRST_SEED:
         chosen -= {"standby"}
-    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks"}
+    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks", "catch-up"}
 
 
 def drawn_with_standby(seed: int) -> tuple[str, ...]:

@@ -47,9 +47,11 @@ AHEAD_MIN: Final = 4
 """How far ahead of its leases a queue stores that it may lease. A filter has to get past that."""
 ABSENT_SECONDS: Final = 6.5
 """For which the only whole copy stays away, which is longer than any election waits."""
-LEFT_OUT_FEATURES: Final = frozenset({"keys", "slots", "cron", "tasks", "balancing", "journal loss"})
-"""The first four name records by version, key or time, and cannot tell a lost one from a mistake. The others
-turn machines off and corrupt copies themselves."""
+LEFT_OUT_FEATURES: Final = frozenset(
+    {"keys", "slots", "cron", "tasks", "balancing", "journal loss", "catch-up"}
+)
+"""The first four name records by version, key or time, and cannot tell a lost one from a mistake. The next
+two turn machines off and corrupt copies themselves. The last keeps a replica out of sync."""
 LEFT_OUT_FAULTS: Final = frozenset({*BAD_DISKS, "sync fails", STAYS_FULL})
 """These are judged on the promise that another replica has every record."""
 REJECTED_KEY: Final = b"k0"

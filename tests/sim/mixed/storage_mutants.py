@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from millpond_broker.core.cluster import balancer
+from millpond_broker.core.replication.throttle import Copy
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import journal
 from millpond_broker.storage.journal_ends import NOTHING_LISTED
@@ -18,6 +19,12 @@ TRIMMED_AND_MOVED: Final = scenario(
 )
 
 STORAGE: Final = (
+    Mutant(
+        "new writes are charged to the throttle (rule 79)",
+        ("stuck",),
+        ((Copy, "note_written", lambda _self, _written_bytes: None),),
+        scenario("catch-up", seconds=4.0, writers=0, moves_after=2.0),
+    ),
     Mutant(
         "nothing says which files the journal must have (rule 72)",
         ("journal-unreported",),
