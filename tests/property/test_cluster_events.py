@@ -205,12 +205,16 @@ def test_planned_moves_and_restarts_are_counted_apart_from_failures():
     async def story(world: World, client: Client) -> None:
         await client.admin.create_topic("orders", partitions=3)
         restarted, removed = other_than_controller(world)
+        await client.admin.create_topic("single", partitions=1, replicas=1)  # its ISR shrinks only later
+        await client.admin.reassign("single", {0: [restarted]}, wait=True)
+        before = counters(world)
         world.hosts[restarted].stop()
         await within(30, lambda: world.hosts[restarted].broker is None)
         world.hosts[restarted].start()
         await within(30, lambda: all(len(state_of(world, "orders", it).isr) == 3 for it in range(3)))
         await client.admin.reassign("orders", {0: [world.image.controller_id, restarted]}, wait=True)
-        shrinks = {key[1:]: count for key, count in counters(world).items() if key[0] == "isr_shrinks_total"}
-        assert shrinks == {(str(restarted), "broker_stopping"): 3, (str(removed), "reassigned"): 1}
+        added = counters(world) - before
+        shrinks = {key[1:]: count for key, count in added.items() if key[0] == "isr_shrinks_total"}
+        assert shrinks == {(str(restarted), "broker_stopping"): 4, (str(removed), "reassigned"): 1}
 
     play(story)

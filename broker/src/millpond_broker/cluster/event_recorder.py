@@ -10,7 +10,7 @@ from typing import Final
 
 from millpond.wire.cluster_events import describe
 from millpond_broker.core.cluster.events import Decisions, Event, EventBuffer, decider, events_of
-from millpond_broker.core.metadata.image import Change, MetadataImage
+from millpond_broker.core.metadata.image import BrokerState, Change, MetadataImage
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -62,13 +62,15 @@ class EventRecorder:
                 after_index = change.before.version if change.before.brokers else 0
             if change.after.version > after_index and self._is_live:
                 is_decider = decider(change) == self._broker_id
-                events += events_of(change, self._clock.now_ms(), self._decisions if is_decider else None)
+                added = events_of(change, self._clock.now_ms(), self._decisions if is_decider else None)
+                events += added
+                for each in added if is_decider else ():
+                    self._count(each, change.before)
         if self._is_live:
             self.buffer.add(after_index, image.version, events)
         self._is_live |= self._metadata.has_caught_up
         for each in events:
             if each.decided_here:
-                self._count(each)
                 # A broker without peers has no failovers, only restarts.
                 _log_event(each, logging.DEBUG if self._metadata.streams is None else logging.INFO)
 
@@ -78,14 +80,13 @@ class EventRecorder:
         is_registered = own is not None and own.incarnation == self._incarnation
         return is_registered or 0 < change.after.controller_epoch == self._metadata.log.term
 
-    def _count(self, each: Event) -> None:
+    def _count(self, each: Event, before: MetadataImage) -> None:
         if each.kind == "leader_elected":
             self._elections[each.reason or "clean"] += len(each.partitions)
-        elif each.kind in ("isr_shrunk", "isr_expanded"):
-            is_planned = each.kind == "isr_shrunk" and each.reason in _PLANNED_REASONS
-            self._isr_changes[each.kind, each.broker, each.reason if is_planned else ""] += len(
-                each.partitions
-            )
+        elif each.kind == "isr_shrunk":
+            self._isr_changes[each.kind, each.broker, _planned_reason(each, before)] += len(each.partitions)
+        elif each.kind == "isr_expanded":
+            self._isr_changes[each.kind, each.broker, ""] += len(each.partitions)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the counters of the elections and ISR changes that this broker has decided."""
@@ -95,12 +96,17 @@ class EventRecorder:
             labels = {"replica": str(replica)}
             yield "isr_shrinks_total", labels, self._isr_changes["isr_shrunk", replica, ""]
             for reason in _PLANNED_REASONS:
-                yield (
-                    "isr_shrinks_total",
-                    labels | {"reason": reason},
-                    self._isr_changes["isr_shrunk", replica, reason],
-                )
+                planned = self._isr_changes["isr_shrunk", replica, reason]
+                yield "isr_shrinks_total", labels | {"reason": reason}, planned
             yield "isr_expansions_total", labels, self._isr_changes["isr_expanded", replica, ""]
+
+
+def _planned_reason(shrink: Event, before: MetadataImage) -> str:
+    """Return the one of _PLANNED_REASONS for which a replica left an ISR, or an empty string."""
+    broker = before.brokers.get(shrink.broker or 0)
+    if broker is not None and broker.state is BrokerState.STOPPING:
+        return "broker_stopping"  # where it is the last in sync, it leaves only when it is fenced
+    return shrink.reason if shrink.reason in _PLANNED_REASONS else ""
 
 
 def _log_event(each: Event, level: int) -> None:
