@@ -31,6 +31,8 @@ SUMMARIZED: Final = frozenset(
     (
         "replica_not_written",
         "stepped_aside",
+        "not_given_up",
+        "not_elected",
         "no_checkpoint",
         "not_retained",
         "not_cleaned",
