@@ -1,8 +1,8 @@
 """The figures of the sizing guide: `python -m bench.sizing`.
 
 It derives the brokers' CPU time per request, batch and megabyte from four workloads, and compares what
-these costs predict for keyed workloads with what those use. One consumer reads everything. It then measures
-idle CPU time, a failover and a restart with few and with many partitions.
+these costs predict for keyed workloads with what those use. One consumer reads everything. It also measures
+further consumers, idle CPU time, a failover and a restart with few and with many partitions.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ class Load(NamedTuple):
     partitions: int
     records_per_call: int
     record_bytes: int
+    consumers: int = 1
 
 
 class Usage(NamedTuple):
@@ -50,6 +51,8 @@ UNITS: Final = ("request", "small batch", "large batch", "MB")
 CALIBRATION: Final = (Load(4, 3, 1, 100), Load(1, 30, 60, 100), Load(1, 6, 180, 1000), Load(1, 1, 600, 1000))
 """For each of UNITS, a load in which it is the main cost."""
 CHECKED: Final = (Load(2, 12, 10, 1000), Load(4, 6, 5, 200), Load(1, 100, 40, 1000), Load(1, 12, 200, 1000))
+FAN_OUT: Final = Load(1, 1, 1, 100, consumers=31)
+"""Compared with one consumer, it gives the cost of a delivery."""
 
 
 def cpu_seconds(cluster: LocalCluster) -> float:
@@ -77,7 +80,8 @@ async def run_load(cluster: LocalCluster, client: Client, load: Load) -> Usage:
                 pass
 
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(work) for work in (consume(), *map(produce, range(load.producers)))]
+        tasks = [group.create_task(consume()) for _ in range(load.consumers)]
+        tasks += [group.create_task(produce(number)) for number in range(load.producers)]
         await asyncio.sleep(1)
         calls.clear()
         before = cpu_seconds(cluster)
@@ -108,6 +112,11 @@ async def print_costs(cluster: LocalCluster) -> None:
                 costs_ms[unit] += (usage.cpu_ms - predict_ms(usage)) / usage.counts[unit]
         costs = ", ".join(f"{unit} {cost:.2f}" for unit, cost in zip(UNITS, costs_ms, strict=True))
         print(f"  CPU ms per idle second {idle_ms:.0f}, {costs}")
+        alone = await run_load(cluster, client, FAN_OUT._replace(consumers=1))
+        fanned_out = await run_load(cluster, client, FAN_OUT)
+        deliveries = (FAN_OUT.consumers - 1) * fanned_out.counts[UNITS.index("small batch")]
+        delivery_ms = (fanned_out.cpu_ms - alone.cpu_ms) / deliveries
+        print(f"  CPU ms per delivery to a further consumer {delivery_ms:.2f}")
         for load in CHECKED:
             usage = await run_load(cluster, client, load)
             print(f"  {load}: predicted {predict_ms(usage):.0f} ms per second, used {usage.cpu_ms:.0f}")

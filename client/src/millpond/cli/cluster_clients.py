@@ -16,7 +16,15 @@ if TYPE_CHECKING:
 
 WAIT_SECONDS: Final = 15.0
 """How long to wait for the brokers by default. The one that matters is overloaded, and responds late."""
-_COLUMNS: Final = ("BROKER", "REQUESTS/S", "BATCHES/S", "BYTES IN/S", "BYTES OUT/S", "DELIVERIES/S", "CLIENT ID")
+_COLUMNS: Final = (
+    "BROKER",
+    "REQUESTS/S",
+    "BATCHES/S",
+    "BYTES IN/S",
+    "BYTES OUT/S",
+    "DELIVERIES/S",
+    "CLIENT ID",
+)
 """The client ID is last, so that a long one does not push the numbers off the screen."""
 
 
