@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from tests.sim.cluster.mutants import MUTANTS, Mutant
-from tests.support.small_bounds import LONG_ROUNDS_FROM
+from tests.support.small_bounds import BULK_TRAFFIC_FROM, LONG_ROUNDS_FROM
 
 SEEDS = 16
 SEED_SECONDS = 12
@@ -48,6 +48,11 @@ def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[s
 @pytest.mark.gate
 def test_acknowledged_records_survive_faults_in_the_middle_of_rounds() -> None:
     ran = told("--first", str(LONG_ROUNDS_FROM), "--seeds", "5", "--seconds", str(SEED_SECONDS))
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_acknowledged_records_survive_faults_while_streams_wait_for_turns() -> None:
+    ran = told("--first", str(BULK_TRAFFIC_FROM), "--seeds", "5", "--seconds", str(SEED_SECONDS))
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 

@@ -15,6 +15,7 @@ from millpond_broker.core.cluster import log_reports, planner
 from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
 from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
+from millpond_broker.core.replication import bulk_window
 from millpond_broker.core.replication.rounds import Rounds, Step
 from millpond_broker.core.schedules import changes
 from millpond_broker.core.storage import idempotency_keys
@@ -27,6 +28,7 @@ from millpond_broker.replication import (
     log_tasks,
     replica_manager,
 )
+from millpond_broker.serving import bulk_queue, fetch, produce
 from millpond_broker.storage import journal, shared_sync
 
 SMALL_BOUNDS = (
@@ -140,5 +142,26 @@ def many_partitions(seed: int) -> Iterator[None]:
     with ExitStack() as stack:
         if seed >= MANY_PARTITIONS_FROM and seed % 3:
             for each in MANY_PARTITIONS:
+                stack.enter_context(patch.object(*each))
+        yield
+
+
+BULK_TRAFFIC_FROM = 6_000_000
+"""From this seed on, three runs in four have bulk traffic."""
+
+
+@contextmanager
+def bulk_traffic(seed: int) -> Iterator[None]:
+    """Make brokers treat small messages as bulk traffic (rule 80), if the seed is one of those."""
+    random = Random(f"bulk {seed}")
+    with ExitStack() as stack:
+        if seed >= BULK_TRAFFIC_FROM and random.random() < 0.75:
+            bulk_bytes = random.choice((1, 150, 600))
+            for each in (
+                (produce, "BULK_BYTES", bulk_bytes),
+                (fetch, "BULK_BYTES", bulk_bytes),
+                (bulk_queue, "SLICE_BYTES", random.choice((1, 10_000))),
+                (bulk_window, "WINDOW_BYTES_MIN", random.choice((1, 2000))),
+            ):
                 stack.enter_context(patch.object(*each))
         yield

@@ -84,6 +84,7 @@ from millpond_broker.serving import gauges
 from millpond_broker.serving.activity import Activity
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
+from millpond_broker.serving.bulk_queue import BulkQueue
 from millpond_broker.serving.clients import Clients
 from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.fetch_memory import FetchMemory
@@ -224,7 +225,8 @@ class Broker:
         self._stream_ended = asyncio.Event()
         self._watching = 0
         """How many clients watch the metadata. Each watch counts as a stream against `streams_max`."""
-        self._backlog = Backlog(options.produce)
+        self._backlog = Backlog(options.produce, self._clock, self.metrics.process_load.note_wait)
+        self._bulk_readers = BulkQueue(self.metrics.process_load.note_wait)
         self.fetch_memory = FetchMemory(options.fetch.bytes_max)
         # The fields below are None until `run` sets them.
         self._partitions: ReplicaManager | None = None
@@ -641,7 +643,9 @@ class Broker:
         """Open the session of a new fetch stream. Raises BrokerNotReady."""
         self._check_can_open_stream()
         partitions = self._running_replicas()
-        session = FetchSession(partitions, self.options.fetch, self.metrics, self.fetch_memory)
+        session = FetchSession(
+            partitions, self.options.fetch, self.metrics, self.fetch_memory, self._bulk_readers
+        )
         self.metrics.fetch_streams += 1
         self._streams[session] = current().client_id
         try:

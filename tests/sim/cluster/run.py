@@ -33,7 +33,7 @@ from tests.sim.cluster.topics import CHANGES
 from tests.sim.cluster.workload import ModelWorkload, SdkWorkload, Workload
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.support.small_bounds import busy_journal, long_rounds, many_partitions, small_bounds
+from tests.support.small_bounds import bulk_traffic, busy_journal, long_rounds, many_partitions, small_bounds
 
 RUN_SECONDS: Final = 20.0
 """Of faults."""
@@ -248,6 +248,7 @@ def run(plan: Plan) -> Report:
         busy_journal(plan.seed),
         long_rounds(plan.seed),
         many_partitions(plan.seed),
+        bulk_traffic(plan.seed),
         running(make) as world,
         installed(world),
     ):

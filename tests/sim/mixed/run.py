@@ -30,7 +30,7 @@ from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.model import Told
 from tests.sim.mixed.registers import wrong_with_keys
-from tests.support.small_bounds import busy_journal, long_rounds, many_partitions, small_bounds
+from tests.support.small_bounds import bulk_traffic, busy_journal, long_rounds, many_partitions, small_bounds
 
 RUN_SECONDS: Final = 8.0
 """Of faults."""
@@ -266,6 +266,7 @@ def run(plan: Plan) -> MixedReport:
         busy_journal(plan.seed),
         long_rounds(plan.seed),
         many_partitions(plan.seed),
+        bulk_traffic(plan.seed),
         _small(),
         nullcontext() if plan.loss is None else losses.small_margins(),
         running(make) as world,

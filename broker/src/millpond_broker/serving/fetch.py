@@ -4,6 +4,7 @@
   watermark, or it waits to be woken by its partition or by a read from the disk. Ready ones take turns.
 - Credit counts the bytes of batches. As long as any credit is left, one more chunk is read, so a batch that
   exceeds the whole credit still passes. The excess is deducted from later credit (rule 38).
+- After a large message, a stream waits for its turn among the bulk readers before it reads again (rule 80).
 - Large batches go from their file straight to the connection if it can take them, and only the consumer
   verifies them. If that fails, the consumer subscribes again at the batch's offset. The first batches of a
   subscription are always read and verified here, so the broker then finds the damage (rule 15).
@@ -30,6 +31,7 @@ from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.serving.bulk_queue import BULK_BYTES, BulkQueue, Ticket
 from millpond_broker.serving.fetch_memory import FetchMemory, Share
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
@@ -162,8 +164,17 @@ class FetchSession:
     """The subscriptions of one stream."""
 
     def __init__(
-        self, partitions: ReplicaManager, limits: FetchLimits, metrics: BrokerMetrics, memory: FetchMemory
+        self,
+        partitions: ReplicaManager,
+        limits: FetchLimits,
+        metrics: BrokerMetrics,
+        memory: FetchMemory,
+        bulk_queue: BulkQueue,
     ) -> None:
+        self._bulk_queue = bulk_queue
+        self._ticket: Final = Ticket(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
+        self._turn_bytes = 0
+        """The size of the last message if that was bulk traffic, until the stream has had a turn for it."""
         self._memory = memory
         self._share: Final = Share(lambda: self.wake(), self._give_up_memory)  # noqa: PLW0108 - set later
         # The bytes of batches in the last message. They count as memory until the next `take`, which is
@@ -382,6 +393,9 @@ class FetchSession:
             return 0
         if self._credit_bytes <= 0 or not self._ready:
             return 0
+        if self._turn_bytes and not self._bulk_queue.take_turn(self._ticket, self._turn_bytes):
+            return 0
+        self._turn_bytes = 0
         room_bytes = self._memory.room(self._share, self._limits.chunk_bytes)
         if not room_bytes and self._share.size_bytes:
             # A stream in the line gives up its memory, or those in the line could wait for each other.
@@ -410,6 +424,8 @@ class FetchSession:
                 self._unsent_bytes += size_bytes
                 if answer.zero_copy is not None and self._unsent_bytes >= self._file_room_bytes:
                     break  # the connection is full, and further bytes from files would have to be copied
+        if self._unsent_bytes >= BULK_BYTES:
+            self._turn_bytes = self._unsent_bytes
         self._count_memory()
         while self._last_responses and len(answers) < ANSWERS_MAX:
             answers.append(self._last_responses.popleft())
@@ -536,6 +552,7 @@ class FetchSession:
         self._ready.clear()
         self._unsent_bytes = 0
         self._memory.leave(self._share)
+        self._bulk_queue.leave(self._ticket)
 
 
 def _compacted_to(partition: Partition, log: Log) -> int:

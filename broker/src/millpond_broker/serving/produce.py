@@ -7,6 +7,7 @@ Invariants:
   which they became known.
 - Two limits bound the unacknowledged bytes: one for the stream and one for all streams of the broker. While a
   limit is reached, the broker does not read from the stream, which blocks the sender.
+- A bulk request waits for its turn before it is appended (rule 80), and the stream is not read meanwhile.
 
 `Broker.produce_stream` creates a `ProduceSession` for each stream. `rpc/produce.py` offers it the batches,
 and `rpc/streams.py` paces the reading with `has_room` and `room`.
@@ -26,6 +27,7 @@ from millpond.wire.batch import parse_batch
 from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
 from millpond.wire.needs import Need
 from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.core.replication.bulk_window import BulkWindow
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
@@ -33,13 +35,19 @@ from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Appended, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
+from millpond_broker.serving.bulk_queue import BULK_BYTES, BulkQueue, Ticket
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
 """The number of unsent results at which the broker stops reading from a stream whose client does not read."""
 TURN_BATCHES: Final = 64
 """How many batches of one message are appended in one turn of the event loop, before other tasks may run.
-Each batch costs a write, and then as much again in pushes and acknowledgements."""
+Each batch costs a write, and then as much again in pushes and acknowledgements. This many batches
+without a response in between are bulk traffic, however small they are."""
+BATCH_COST_BYTES: Final = 4 << 10
+"""What each batch adds to the size of a turn."""
+BULK_SHARE: Final = 3 / 4
+"""The share of `ProduceLimits.total_bytes_max` at which bulk requests wait. The rest is for small ones."""
 
 _DATA: Final = attrgetter("data")
 _SIZE: Final = attrgetter("size_bytes")
@@ -62,7 +70,7 @@ class Batch:
     need: Need = "new work"
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class Result:
     """The result of a batch. Until that is known, this is the batch's `AckReceiver` and its `Sender`."""
 
@@ -74,6 +82,8 @@ class Result:
     appended: Appended | None = None
     appended_at: float = 0.0
     error: MillpondError | None = None
+    window_partition: Partition | None = None
+    """The batch's partition, if the batch counts in the `BulkWindow`."""
 
     @property
     def base_offset(self) -> int:
@@ -99,12 +109,16 @@ class ProduceLimits:
 
 
 class Backlog:
-    """What all produce streams of a broker share: the count of their unacknowledged bytes, and the streams
-    that wait because there are too many.
+    """What all produce streams of a broker share: the count of their unacknowledged bytes, the streams that
+    wait because there are too many, and the queue of bulk requests.
     """
 
-    def __init__(self, limits: ProduceLimits) -> None:
+    def __init__(self, limits: ProduceLimits, clock: Clock, note_wait: Callable[[float], None]) -> None:
+        """`note_wait` is as for `BulkQueue`."""
         self.limits = limits
+        self._clock = clock
+        self.window: Final = BulkWindow()
+        self.bulk_queue: Final = BulkQueue(note_wait, self._seconds_closed_to_bulk)
         self.unanswered_bytes = 0
         # One future for each stream that waits for room, so no more than there are streams.
         self._waiting: set[asyncio.Future[None]] = set()
@@ -119,6 +133,12 @@ class Backlog:
         """Whether another batch may be accepted."""
         return self.unanswered_bytes < self.limits.total_bytes_max
 
+    def _seconds_closed_to_bulk(self) -> float:
+        is_in_share = self.unanswered_bytes < BULK_SHARE * self.limits.total_bytes_max
+        if is_in_share and self.window.has_room(self._clock.monotonic()):
+            return 0.0
+        return self.window.stalled_seconds / 2  # a partition that stalls makes room without any event
+
     def add(self, size_bytes: int) -> None:
         """Count the bytes of a batch that waits to be appended, or for its acknowledgement."""
         self.unanswered_bytes += size_bytes
@@ -127,6 +147,8 @@ class Backlog:
         """Stop counting the bytes of a batch, and wake the waiting streams if that makes room."""
         self.unanswered_bytes -= size_bytes
         assert self.unanswered_bytes >= 0, "every batch is answered exactly once"
+        if self.bulk_queue:
+            self.bulk_queue.advance()
         if self._waiting and self.has_room:
             for waiter in self._waiting:
                 if not waiter.done():
@@ -180,6 +202,15 @@ class ProduceSession:
         """The batches of the last message that `room` has yet to append. They need a schema check, or came
         after the first TURN_BATCHES of their message.
         """
+        self._queued: Sequence[Batch] = ()
+        """The batches of the last message, while it waits for its turn."""
+        self._turn_bytes = 0
+        """The size of the turn that the stream has to get before it continues, or 0."""
+        self._ticket: Final = Ticket(self._wake_reader)
+        self._burst_batches = 0
+        """The number of batches that were received since the last response or turn."""
+        self._is_bulk = False
+        """Whether the last message needed a turn."""
         # The acks of the last message, and its time of arrival.
         self._acks = Acks.ALL
         self._received_at = 0.0
@@ -204,7 +235,7 @@ class ProduceSession:
         """Whether the next message may be read without a call of `room`."""
         backlog = self._backlog
         return (
-            not self._unappended
+            not (self._unappended or self._turn_bytes)
             and self._unanswered_bytes < backlog.limits.stream_bytes_max
             and len(self._results) < RESULTS_UNREAD_MAX
             and backlog.unanswered_bytes < backlog.limits.total_bytes_max
@@ -212,6 +243,9 @@ class ProduceSession:
 
     async def room(self) -> None:
         """Append the rest of the last message, and wait until the next message may be read."""
+        while self._turn_bytes and not self._take_turn():
+            self._has_room = asyncio.Event()
+            await self._has_room.wait()
         await self._append_rest_of_message()
         while (
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
@@ -226,8 +260,38 @@ class ProduceSession:
         `take` returns the results, unless `acks` is NONE.
         """
         assert not self._unappended, "the next message is read after `room`"
+        assert not self._turn_bytes, "the next message is read after `room`"
         self._acks = acks
         self._received_at = self._clock.monotonic()
+        self._burst_batches += len(batches)
+        size_bytes = sum(map(len, map(_DATA, batches)))
+        self._is_bulk = size_bytes >= BULK_BYTES or self._burst_batches >= TURN_BATCHES
+        if not self._is_bulk:
+            self._start_appending(batches)
+            return
+        self._turn_bytes = size_bytes + BATCH_COST_BYTES * self._burst_batches
+        self._burst_batches = 0
+        if acks is Acks.NONE:  # it takes its turn afterwards; see `_count_appendable`
+            self._start_appending(batches)
+        else:
+            self._queued = batches
+        self._take_turn()
+
+    def _take_turn(self) -> bool:
+        """Start to append the queued message if the stream has its turn, and return whether it has."""
+        if not self._backlog.bulk_queue.take_turn(self._ticket, self._turn_bytes):
+            return False
+        batches, self._queued = self._queued, ()
+        self._turn_bytes = 0
+        self._start_appending(batches)
+        return True
+
+    def _wake_reader(self) -> None:
+        if self._has_room is not None:
+            self._has_room.set()
+
+    def _start_appending(self, batches: Sequence[Batch]) -> None:
+        """Append what can be appended of a message now, and leave the rest to `room`."""
         count = self._count_appendable(batches)
         if count < len(batches):
             if (checks := self.checks) is not None:  # no batch waits for the schema check of another topic
@@ -329,6 +393,9 @@ class ProduceSession:
                 continue
             self._unanswered_bytes += result.size_bytes
             self._backlog.unanswered_bytes += result.size_bytes
+            if self._is_bulk:
+                result.window_partition = partition
+                self._backlog.window.add(partition, result, result.size_bytes, self._clock.monotonic())
 
     def _may_coalesce(self, batch: Batch) -> bool:
         """Whether a batch may wait in the coalescer, to share a write with batches of other streams."""
@@ -397,11 +464,14 @@ class ProduceSession:
         now = self._clock.monotonic()
         size_bytes = sum(map(_SIZE, settled))
         self._unanswered_bytes -= size_bytes
+        self._burst_batches = 0
+        for result in settled:
+            if result.window_partition is not None:
+                self._backlog.window.remove(result.window_partition, result, now)
         self._backlog.remove(size_bytes)
         if not self._closed:
             self.flush()
-        if self._has_room is not None:
-            self._has_room.set()
+        self._wake_reader()
         self._record_latencies(settled, now)
 
     def _record_latencies(self, results: Sequence[Result], now: float) -> None:
@@ -448,14 +518,16 @@ class ProduceSession:
             return []
         results = self._results
         self._results = []
-        if self._has_room is not None:
-            self._has_room.set()
+        self._wake_reader()
         return results
 
     def close(self) -> None:
         """Discard the results after the stream has ended. Appended batches stay appended."""
         self._closed = True
         self._results.clear()
+        self._backlog.bulk_queue.leave(self._ticket)
+        self._queued = ()
+        self._turn_bytes = 0
         for batch in self._unappended:
             self._backlog.remove(len(batch.data))
         self._unappended.clear()

@@ -7,11 +7,12 @@ import asyncio
 import pytest
 
 from millpond_broker.serving.produce import Backlog, ProduceLimits
+from millpond_broker.system import SystemClock
 
 
 @pytest.fixture
 def full() -> Backlog:
-    backlog = Backlog(ProduceLimits(stream_bytes_max=10, total_bytes_max=10))
+    backlog = Backlog(ProduceLimits(stream_bytes_max=10, total_bytes_max=10), SystemClock(), print)
     backlog.add(10)
     return backlog
 

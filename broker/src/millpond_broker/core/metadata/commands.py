@@ -68,7 +68,8 @@ next one. What each level adds:
 - 24: data directories record the level, so that older versions refuse them; replication messages have rows;
   group members' hosts; an issuer's `match_client_id`.
 - 25: heartbeats carry only the log reports that have changed.
-- 26: brokers share a rebalance's throttle among its moves.
+- 26: brokers share a rebalance's throttle among its moves; bulk traffic takes turns, so producers may send
+  larger batches.
 """
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
