@@ -9,7 +9,9 @@ import pytest
 import millpond
 from millpond._core.producer.accumulator import Preferred
 from millpond._streams.notices import SIGNS_KEY
+from millpond._transport.watch import WATCH_FIRST_SECONDS
 from millpond.backup import back_up
+from millpond_broker.access.identity import Identity
 from tests.sim.cluster import calls
 from tests.sim.cluster.network import End
 from tests.sim.cluster.script import play, state_of
@@ -233,5 +235,24 @@ def test_a_new_client_waits_only_once_for_a_silent_broker(alias, seconds, monkey
         async with millpond.connect(bootstrap) as new, new.producer() as producer:
             assert (await producer.send("t", b"job", partition=Preferred(lambda *_: 0))).partition != 0
             assert world.loop.time() - began < seconds
+
+    play(story)
+
+
+@pytest.mark.parametrize("addresses", [1, 3])
+def test_a_new_client_gets_into_brokers_that_accept_each_call_late(monkeypatch, addresses):
+    caller = Identity.caller
+
+    async def late(identity, credentials):
+        await asyncio.sleep(1.5 * WATCH_FIRST_SECONDS)
+        return await caller(identity, credentials)
+
+    async def story(world, _client):
+        monkeypatch.setattr(Identity, "caller", late)
+        bootstrap = ",".join(
+            calls.client_address_of(each, world.domain) for each in [*world.hosts][:addresses]
+        )
+        async with millpond.connect(bootstrap, timeout=30) as client:
+            assert len(client.connection.view.brokers) == 3
 
     play(story)

@@ -79,6 +79,10 @@ IDLE_MS_MAX: Final = 10 * 60_000
 """A connection without any call is closed after this long. Our own clients always have a call open, and other
 clients reconnect automatically.
 """
+PENDING_CALLS_MAX: Final = 10_000
+"""How many calls may wait to be accepted. Above gRPC's default of 1,000, it would cancel calls at random, and
+a fleet that reconnects would keep starting over.
+"""
 DIRECT_STREAMS_MAX: Final = 4096
 """The maximum number of streams with a direct connection. Further ones stay on gRPC."""
 DIRECT_SHARE: Final = 8
@@ -97,6 +101,8 @@ _OPTIONS: Final = (
     # Otherwise two brokers could listen on the same port by mistake, and share its clients unnoticed.
     ("grpc.so_reuseport", 0),
     ("grpc.server_handshake_timeout_ms", HANDSHAKE_MS_MAX),
+    ("grpc.server.max_pending_requests", PENDING_CALLS_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", PENDING_CALLS_MAX),
     ("grpc.max_connection_idle_ms", IDLE_MS_MAX),
     # Clients send a ping every 10 s, even without a call. A client that repeatedly does so more often than
     # allowed here is disconnected.

@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+GROWTH_MAX: Final = 4
+"""The largest factor of `grown_timeout_s`."""
+
+
+def grown_timeout_s(first_s: float, timeouts: int) -> float:
+    """Return the timeout for a new stream's first response, after this many attempts in a row have had none.
+
+    An overloaded broker accepts calls in order. A client that always gave up after the same time would always
+    rejoin the end of the queue, and the broker would only get to calls that were already abandoned.
+    """
+    return first_s * min(1 << timeouts, GROWTH_MAX)
 
 
 class Backoff(NamedTuple):

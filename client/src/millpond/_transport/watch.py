@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -22,7 +23,7 @@ from google.protobuf.message import DecodeError
 from millpond._background import Tasks
 from millpond._core.addresses import DEFAULT_PORT
 from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure, may_be_balancer
-from millpond._core.retry import Backoff
+from millpond._core.retry import Backoff, grown_timeout_s
 from millpond._streams.notices import ALIVE
 from millpond._transport.aliases import Aliases
 from millpond._transport.channel import NOTHING, Link
@@ -34,6 +35,7 @@ from millpond.wire.errors import (
     ClientClosed,
     ClusterUnavailable,
     InvalidRequest,
+    OperationTimeout,
 )
 
 METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
@@ -47,7 +49,7 @@ SILENCES: Final = 3
 LATE_SECONDS: Final = 2.0
 """How late one of these updates may be. Of this limit and SILENCES, the shorter applies."""
 WATCH_FIRST_SECONDS: Final = 3.0
-"""How long a broker may take to answer a search, and for the first message of a watch."""
+"""How long a broker may take to respond to a search, and to start a watch. It grows after each timeout."""
 OVERLOAD_SECONDS: Final = 0.2
 """A pause that ends later than this shows that the process is overloaded."""
 CALL_TURNS: Final = 8
@@ -113,6 +115,8 @@ class Watch:
         """The address of the current watch."""
         self._extra_s = 0.0
         """How much longer than usual brokers may take to answer, because this process is overloaded."""
+        self._timeouts: Counter[str] = Counter()
+        """For each address, how many searches and watches have timed out since a watch last worked."""
         self._is_warned = False
         """Whether the current loss of all brokers was logged."""
 
@@ -168,6 +172,7 @@ class Watch:
                     search.refusal = None
                     search.tried.clear()
                     self._extra_s = 0.0
+                    self._timeouts.clear()
                     # A watch that has worked was lost. Search again without a pause, unless the same broker
                     # has ended it twice in a row, or there is no other.
                     if last != before and len(self.known_addresses()) > 1:
@@ -192,10 +197,15 @@ class Watch:
         late_s = self._loop.time() - due
         self._extra_s = min(CALL_TURNS * late_s, EXTRA_SECONDS_MAX) if late_s > OVERLOAD_SECONDS else 0.0
 
+    def _first_response_s(self, address: str) -> float:
+        return grown_timeout_s(WATCH_FIRST_SECONDS, self._timeouts[address]) + self._extra_s
+
     async def _ask_cluster_id(self, link: Link) -> bytes:
         try:
-            seconds = WATCH_FIRST_SECONDS + self._extra_s
-            response = await link.call(METADATA, "Describe", NOTHING, seconds)
+            response = await link.call(METADATA, "Describe", NOTHING, self._first_response_s(link.address))
+        except OperationTimeout:
+            self._timeouts[link.address] += 1
+            raise
         except BrokerNotReady:
             await self._leave_broker(link)
             raise
@@ -216,7 +226,7 @@ class Watch:
         heard = False
         # Whether the broker answers but is of no use, so that it is left at the end.
         is_useless = True
-        timeout_s: float | None = WATCH_FIRST_SECONDS + self._extra_s
+        timeout_s: float | None = self._first_response_s(address)
         version = -1
         current_at = self._loop.time()
         link = self._link(address)
@@ -253,6 +263,7 @@ class Watch:
                 self.search.tried[address] = "the broker ended the metadata watch"
         except TimeoutError:
             is_useless = False  # `read` has left the connection, unless it is only slow
+            self._timeouts[address] += 1
             self.search.tried[address] = f"connected, but no answer within {timeout_s:g} s"
         except grpc.aio.AioRpcError as error:
             self.search.failed(link, failure := link.error_of(error, "Watch"))

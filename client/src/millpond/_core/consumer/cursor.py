@@ -12,6 +12,7 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from millpond._core.retry import grown_timeout_s
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
@@ -207,6 +208,8 @@ class FetcherSession:
     last_ping: int = 0
     pinged_at: float | None = None
     """The time of an unanswered ping."""
+    timeouts: int = 0
+    """How many streams to this broker in a row were given up before any response. The first one resets it."""
 
     @property
     def outstanding_bytes(self) -> int:
@@ -217,7 +220,7 @@ class FetcherSession:
     def wake_at(self) -> float:
         """When to send a ping, or to give the stream up."""
         if self.pinged_at is not None:
-            return self.pinged_at + PONG_WITHIN_SECONDS
+            return self.pinged_at + grown_timeout_s(PONG_WITHIN_SECONDS, self.timeouts)
         return self.heard_at + PING_AFTER_SECONDS
 
     def excuse(self, until: float) -> None:

@@ -95,6 +95,8 @@ class Fetcher:
         assert buffer_bytes > 0, "the buffer has room"
         self._rack = rack
         self.cursors: dict[TopicPartition, Cursor] = {}
+        self._timeouts: dict[int, int] = {}
+        """For each broker, `FetcherSession.timeouts` of its next session."""
         self.sessions: dict[int, FetcherSession] = {}
         self.buffer = FetchBuffer()
         self._buffer_bytes = buffer_bytes
@@ -296,6 +298,7 @@ class Fetcher:
         self._last_session += 1
         # Set in the past, so that the first message has a ping.
         session = FetcherSession(self._last_session, broker, heard_at=now - PING_AFTER_SECONDS)
+        session.timeouts = self._timeouts.pop(broker, 0)
         self.sessions[session.id] = session
         return session
 
@@ -410,6 +413,7 @@ class Fetcher:
         """Handle one message of a leader."""
         session.heard_at = now
         session.pinged_at = None
+        session.timeouts = 0
         for part in parts:
             session.received_bytes += len(part.batches)
             cursor = session.cursors.get(part.handle)
@@ -467,6 +471,8 @@ class Fetcher:
     def lost(self, session: FetcherSession, error: MillpondError | None, now: float) -> None:
         """Handle the end of a stream. `plan` subscribes its partitions again."""
         del self.sessions[session.id]
+        if session.stalled(now) and session.last_ping == 1:
+            self._timeouts[session.broker] = session.timeouts + 1
         if error is None:
             error = BrokerNotReady(reason=f"broker {session.broker} ended the stream")
         for cursor in session.cursors.values():

@@ -187,6 +187,21 @@ def test_a_stream_without_a_word_is_pinged_and_then_given_up() -> None:
     assert not session.stalled(asked + 100)
 
 
+def test_the_wait_for_a_first_response_grows_with_each_stream_that_got_none() -> None:
+    made, now, waits = fetcher(), 0.0, []
+    session = opened(made, now=now)
+    for _ in range(4):
+        made.take_request(session, now)
+        waits.append(session.wake_at - now)
+        made.lost(session, None, session.wake_at)
+        now += 100
+        (session,) = made.plan(cluster(1), now)
+    assert waits == [factor * PONG_WITHIN_SECONDS for factor in (1, 2, 4, 4)]
+    made.received(session, [], now)
+    made.take_request(session, now + PING_AFTER_SECONDS)
+    assert session.stalled(now + PING_AFTER_SECONDS + PONG_WITHIN_SECONDS)
+
+
 def test_seeking_drops_what_was_fetched_and_asks_under_a_new_handle() -> None:
     made, log = fetcher(), Log()
     log.append(b"a")
