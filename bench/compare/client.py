@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import os
 import random
 import sys
 import time
@@ -37,6 +38,7 @@ LATE_SECONDS_MAX: Final = 20.0
 """For the last records, where a system cannot keep up with a rate."""
 BURST_RECORDS_MAX: Final = 100
 """A sender that is behind its schedule yields to its event loop after this many records."""
+BACKFILL_VALUE_BYTES: Final = 50_000
 
 Found = dict[str, float]
 
@@ -98,6 +100,17 @@ async def in_parts(send: Callable[[Any], Awaitable[None]], columns: list[list[An
 
     await send(parts())
     return {"records": sent, "ended": time.monotonic()}
+
+
+async def backfilling(client: Any, order: Order) -> Found:
+    """Send one part of large records after another, with a lower priority than the servers."""
+    os.setpriority(os.PRIO_PROCESS, 0, 5)
+    part = [os.urandom(BACKFILL_VALUE_BYTES)] * (PART_BYTES_MAX // BACKFILL_VALUE_BYTES)
+    parts, began = 0, time.monotonic()
+    while time.monotonic() < began + order.seconds:
+        await client.send_each([part])
+        parts += 1
+    return {"records": 0, "backfill": parts * PART_BYTES_MAX / 1e6 / (time.monotonic() - began)}
 
 
 async def reading(lists: AsyncIterator[list[bytes]], order: Order) -> Found:
@@ -219,6 +232,8 @@ async def prepared_keyed(client: Any, order: Order) -> Callable[[], Awaitable[Fo
 
 async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
     """Do what does not count, and return the rest."""
+    if order.call == "backfill":
+        return lambda: backfilling(client, order)
     call, size = getattr(client, order.call), order.setting["size"]
     needs_many = order.call == "send_many" or order.setting["partitions"] > 1  # keys for all partitions
     column = values(COLUMN_RECORDS if needs_many else TOGETHER, size)

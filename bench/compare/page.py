@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from bench import targets
 from bench.compare.settings import (
+    BACKFILL_SETTING,
     KEYED_SETTINGS,
     ORDINARY_DISK,
     SYNC_MS,
@@ -132,6 +133,19 @@ def keyed(results: Results) -> Iterator[str]:
         separator = "\n"
 
 
+def backfill(results: Results) -> Iterator[str]:
+    """Yield the lines of the table of latencies during a backfill."""
+    (work,) = BACKFILL_SETTING.works
+    _ours(results, BACKFILL_SETTING, work)
+    systems = [each for each in BACKFILL_SETTING.systems if (str(BACKFILL_SETTING), work, each) in results]
+    found = [results[str(BACKFILL_SETTING), work, system] for system in systems]
+    yield _head(CLUSTERS[BACKFILL_SETTING.nodes], *(KEYED_COLUMNS[system] for system in systems))
+    yield _row(_title(work), *map(_figure, found))
+    yield _row(
+        "backfill throughput", *(f"{two_digits(each['backfill_mb_per_second'])} MB/s" for each in found)
+    )
+
+
 def derived_targets(results: Results) -> Iterator[Target]:
     """Yield the targets that the comparison has already measured."""
     for rate_min, nodes, work in THROUGHPUT_TARGETS:
@@ -195,6 +209,7 @@ def main() -> None:
     results = {(each["setting"], each["work"], each["system"]): each for each in report["measured"]}
     page = filled(PAGE.read_text(), "conditions", conditions(results, report["machine"]))
     page = filled(page, "keyed", keyed(results))
+    page = filled(page, "backfill", backfill(results))
     page = filled(page, "compared", compared(results))
     page = filled(page, "targets", target_table([*map(asdict, derived_targets(results)), *reached]))
     readme = filled(README.read_text(), "figures", headlines(results))

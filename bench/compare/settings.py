@@ -32,6 +32,8 @@ class Work(NamedTuple):
     producers: int = 0
     p99_ms_max: float = 0.0
     """If set, the result is the highest rate whose p99 latency is below it."""
+    backfills: int = 0
+    """How many other producers write to another topic meanwhile, as fast as they can."""
 
     @property
     def unit(self) -> str:
@@ -67,6 +69,9 @@ WORKS: Final = {
     "follow-200": Work("end-to-end latency at 200/s", "follow", "log", rate=200),
     "follow-2000": Work("end-to-end latency at 2,000/s", "follow", "log", rate=2_000),
     "handle-200": Work("job delivery latency at 200/s (3 partitions)", "handle", "jobs", rate=200),
+    "backfill": Work(
+        "end-to-end latency at 200/s, during a backfill", "follow", "log", rate=200, backfills=10
+    ),
     "keys-12": Work("keyed writes (12 partitions)", "send_keyed", "keyed", partitions=12),
     "keys-100": Work("keyed writes (100 partitions)", "send_keyed", "keyed", partitions=100),
     "keys-many": Work(
@@ -97,7 +102,7 @@ WORKS: Final = {
     ),
 }
 KEYED: Final = tuple(name for name, work in WORKS.items() if work.partitions)
-UNKEYED: Final = tuple(name for name in WORKS if name not in KEYED)
+UNKEYED: Final = tuple(name for name in WORKS if name not in (*KEYED, "backfill"))
 EVERY_SYSTEM: Final = ("millpond", "Kafka", "NATS", "Redis", "RabbitMQ")
 
 
@@ -139,6 +144,9 @@ KEYED_SETTINGS: Final = (
     Setting(works=KEYED, systems=("millpond", "gRPC only", "Kafka", "Kafka unsynced", "NATS")),
     Setting(nodes=3, works=KEYED, systems=("millpond", "gRPC only")),  # three JVMs would starve on two cores
 )
+BACKFILL_SETTING: Final = Setting(
+    works=("backfill",), systems=("millpond", "Kafka", "Kafka unsynced", "NATS")
+)
 UNKEYED_SETTINGS: Final = tuple(
     Setting(nodes=nodes, works=UNKEYED, systems=(*EVERY_SYSTEM, "gRPC only")) for nodes in (1, 3)
 )
@@ -150,4 +158,4 @@ VARIATIONS: Final = (
     Setting(producers=16),
     Setting(partitions=1000),
 )
-SETTINGS: Final = (*KEYED_SETTINGS, *UNKEYED_SETTINGS, *ORDINARY_DISK, *VARIATIONS)
+SETTINGS: Final = (*KEYED_SETTINGS, BACKFILL_SETTING, *UNKEYED_SETTINGS, *ORDINARY_DISK, *VARIATIONS)

@@ -85,6 +85,7 @@ class Measured:
     p99_rounds: list[float]
     warm_up: list[float]
     """The results of the warm-up rounds."""
+    backfill_mb_per_second: float = 0.0
 
     @property
     def median(self) -> float:
@@ -125,7 +126,11 @@ class Contender:
             topic = self._topic(work, f"followed-{next(self._numbers)}", 0)
             records = int((WARM_SECONDS + seconds) * work.rate)
             order = self._order(topic, work, work.call, records=records, rate=work.rate)
-            return self._run([order, order._replace(call="offer")], SETTLE_SECONDS)
+            orders = [order, order._replace(call="offer")]
+            for number in range(work.backfills):
+                topic = self._topic(WORKS["each"], f"backfill-{number}", 0)
+                orders.append(self._order(topic, WORKS["each"], "backfill", seconds=WARM_SECONDS + seconds))
+            return self._run(orders, SETTLE_SECONDS)
         if work.purpose == "sent":
             topic, records = self._topic(work, "sent", 0), BYTES_MAX // size // producers
             return self._run(
@@ -207,6 +212,7 @@ class Contender:
             limit.cancel()
         found = [json.loads(line) for line in lines]
         total = found[0] | {name: sum(each[name] for each in found) for name in ("records", "cpu")}
+        total["backfill"] = sum(each.get("backfill", 0.0) for each in found)
         if "ended" in total:
             total["rate"] = total["records"] / (max(each["ended"] for each in found) - began)
         return total | {"server_cpu": used, "memory": processes.memory_mib(pids)}
@@ -275,6 +281,7 @@ def _warm_up(contender: Contender, work: Work, plan: Plan, seconds_min: float) -
     """
     if work.p99_ms_max:
         work = WORKS["steady-12"]  # the same load, without a search in each round
+    work = work._replace(backfills=0)  # it would write tens of gigabytes
     results: list[float] = []
     deadline = time.monotonic() + plan.warm_seconds
     earliest_end = time.monotonic() + seconds_min
@@ -338,4 +345,5 @@ def _measured(
         other_cores=other_cores,
         p99_rounds=[each["p99"] for each in rounds] if is_latency else [],
         warm_up=warm_up,
+        backfill_mb_per_second=median(each["backfill"] for each in rounds),
     )
