@@ -199,7 +199,8 @@ class Client(Closing):
             linger: Seconds that a batch waits for more records; must be less than `delivery_timeout`. With
                 `None`, a batch waits only while earlier batches are in flight, or for 5 ms in a busy
                 synchronous producer.
-            batch_bytes: The maximum size of a batch.
+            batch_bytes: The maximum size of a batch. With `None`, it is 256 KiB, and grows to 768 KiB as
+                the producer's throughput rises above 4 MB/s.
             buffer_bytes: The maximum total size of unacknowledged records. When the buffer is full, sends
                 wait for space, except `send_nowait`, which raises `BufferFull`.
             delivery_timeout: Seconds to keep trying to deliver a buffered record before it fails with

@@ -30,6 +30,7 @@ from millpond._core.producer.batch import (
     Position,
     UnawaitedFailures,
 )
+from millpond._core.producer.batch_size import BatchSize
 from millpond._core.producer.keyed import IdempotencyKey, IdempotencyKeyQueue
 from millpond._core.producer.partition_queue import PartitionQueue
 from millpond.wire.errors import (
@@ -106,7 +107,8 @@ def led_partitions(topic: TopicView, avoided: Container[int] = ()) -> list[int]:
 class AccumulatorOptions:
     """Size limits, delivery timeout and partitioner of a producer's buffer."""
 
-    batch_bytes: int = 262_144
+    batch_bytes: int | None = None
+    """None: `BatchSize` chooses it."""
     buffer_bytes: int = 32 << 20
     delivery_timeout: float = 120.0
     """Seconds from when a record enters the buffer until it fails."""
@@ -169,6 +171,7 @@ class Accumulator:
     ) -> None:
         self.options = options
         self.choose = choose
+        self.batch_size = BatchSize(options.batch_bytes, options.buffer_bytes)
         self.free_bytes = options.buffer_bytes
         self.unsettled: dict[int, PendingBatch] = {}
         """The batches without a result, by number, the oldest first. The parts of a split batch are
@@ -528,7 +531,8 @@ class TopicIntake:
         """Size of the largest record, with key and headers but without overhead."""
         self.keyed_bytes_max = 0
         """Size of the largest batch with an idempotency key, which cannot be split; overhead included."""
-        self._batch_bytes = accumulator.options.batch_bytes
+        self._batch_bytes_max = RECORDS_MAX * ROW_OVERHEAD_BYTES
+        """The largest batch that the cluster accepts."""
         self._sticky: PartitionQueue | None = None
         """The queue that gets the records without a key for now; see `sticky`."""
         self._sticky_until = 0.0
@@ -549,9 +553,7 @@ class TopicIntake:
         self.place_key = topic.key_placer
         self._can_move = len(topic.partitions) > 1
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
-        self._batch_bytes = min(
-            self.accumulator.options.batch_bytes, batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES
-        )
+        self._batch_bytes_max = min(batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES)
         self.record_bytes_max = min(topic.record_bytes_max, batch_bytes_max - ROW_OVERHEAD_BYTES)
         self.keyed_bytes_max = min(batch_bytes_max, self.accumulator.options.buffer_bytes)
         self._find_leaders()
@@ -690,9 +692,7 @@ class TopicIntake:
         # find reserved space do not raise its patience, so that has to suffice already.
         if batch.fields and (number is None or batch.patience_s == math.inf):
             share_bytes = accumulator.free_bytes // len(self.view.partitions)
-            accumulator.lease(
-                batch, min(self._batch_bytes - batch.leased, self.record_bytes_max, share_bytes)
-            )
+            accumulator.lease(batch, min(self.batch_bytes - batch.leased, self.record_bytes_max, share_bytes))
             self._reserving[number] = batch
             if number is None:
                 self.hot = batch
@@ -736,7 +736,7 @@ class TopicIntake:
         """Whether an open batch, if any, accepts a record of `size`. An empty batch accepts any record."""
         if batch is None or not (used := batch.leased - batch.left):
             return True
-        if used + size > self._batch_bytes:
+        if used + size > self.batch_bytes:
             return False
         return self.accumulator.now - batch.created_at <= OPEN_SECONDS_MAX
 
@@ -832,7 +832,8 @@ class TopicIntake:
     @property
     def batch_bytes(self) -> int:
         """The size limit of a batch's records, overhead included."""
-        return self._batch_bytes
+        size_bytes = self.accumulator.batch_size.size_bytes
+        return size_bytes if size_bytes < self._batch_bytes_max else self._batch_bytes_max
 
 
 def headers_of(headers: Headers | Mapping[str, bytes] | Any | None) -> Headers:
