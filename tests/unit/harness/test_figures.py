@@ -59,7 +59,7 @@ def run(tmp_path, monkeypatch):
     return {
         (str(setting), work, system): common
         | {"setting": str(setting), "work": work, "system": system}
-        | {"p99_ms": 2 if WORKS[work].is_latency else None}
+        | {"p99_ms": 2 if WORKS[work].is_latency else None, "backfill_mb_per_second": 1}
         for setting in SETTINGS
         for work in setting.works
         for system in setting.systems
