@@ -6,6 +6,8 @@ send one record. The neighbor runs in one process with a lower priority, and is 
 - `bulk:N`: N producers that write 50 kB records as fast as they can.
 - `readers:N`: N consumers that read 300 MB again and again.
 - `flood:N`: N producers that each await one small record after another.
+- `pipelined:N`: N streams that send small requests without waiting for the responses.
+- `replays:N`: N streams that read a topic of one-record batches again and again.
 
 With `--release`, the last release is measured in alternating rounds, with its own SDK. The output has the
 median of the rounds, their range, and the ratio to the release.
@@ -31,6 +33,7 @@ from statistics import median
 from typing import Any, Final
 
 import millpond
+from bench import raw_neighbors
 from bench.compare.slow_disk import slowed
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
@@ -45,15 +48,24 @@ PROBES_PER_SECOND: Final = 20
 NEW_CLIENTS: Final = 50
 VALUE_BYTES: Final = 50_000
 ARCHIVE_RECORDS: Final = 6_000
+SINGLE_RECORDS: Final = 50_000
 SPAWN: Final = multiprocessing.get_context("spawn")
 
 Result = dict[str, float]
 
 
 async def be_neighbor(kind: str, settings: dict[str, Any], done: MutableSequence[float], number: int) -> None:
-    """Load the cluster until killed, and add the megabytes or (for a flood) the records to `done[number]`."""
+    """Load the cluster until killed, and add the megabytes or the small records to `done[number]`."""
     value = os.urandom(VALUE_BYTES)
+
+    def add(amount: float) -> None:
+        done[number] += amount
+
     async with millpond.connect(**settings, client_id=kind) as client, client.producer() as producer:
+        if kind == "pipelined":
+            await raw_neighbors.pipeline(client, "bulk", add)
+        if kind == "replays":
+            await raw_neighbors.replay(client, "singles", 100 * SINGLE_RECORDS, lambda size: add(size / 1e6))
         while kind == "bulk":
             for _ in range(20):
                 await producer.enqueue("bulk", value)
@@ -111,6 +123,10 @@ async def probe(settings: dict[str, Any], neighbors: list[str], seconds: float) 
         if any(neighbor.startswith("readers") for neighbor in neighbors):
             await client.admin.create_topic("archive", partitions=6)
             await producer.send_many("archive", [os.urandom(VALUE_BYTES)] * ARCHIVE_RECORDS)
+        if any(neighbor.startswith("replays") for neighbor in neighbors):
+            await client.admin.create_topic("singles", partitions=1)
+            async with client.producer(batch_bytes=1) as singles:
+                await singles.send_many("singles", [bytes(100)] * SINGLE_RECORDS)
 
         async def read() -> None:
             async with client.consumer("probe") as consumer:
@@ -195,7 +211,11 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("neighbors", nargs="*", default=["bulk:1", "bulk:10", "readers:10", "flood:200"])
+    add(
+        "neighbors",
+        nargs="*",
+        default=["bulk:1", "bulk:10", "readers:10", "flood:200", "pipelined:10", "replays:10"],
+    )
     add("--brokers", type=int, default=1)
     add("--rounds", type=int, default=1)
     add("--seconds", type=float, default=5.0, help="how long the probe runs alongside each neighbor")

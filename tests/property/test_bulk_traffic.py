@@ -160,3 +160,23 @@ async def test_bulk_readers_take_turns_and_a_new_reader_does_not_wait(stage):
     await asyncio.sleep(0.01)
     assert woken == readers[1:]
     assert all(reader.take().fetched for reader in woken)
+
+
+def test_a_reader_of_tiny_batches_gets_all_of_them_in_short_messages(monkeypatch):
+    monkeypatch.setattr(fetch, "MESSAGE_BATCHES", 4)
+
+    async def test(stage):
+        await stage.write(*await stage.producers(1), [SMALL] * 100)
+        stage.partitions[0].forget_latest_batches()
+        reader, sizes = await stage.reader(), []
+
+        def take():
+            sizes.extend(each.size_bytes for each in reader.take().fetched)
+            return sum(sizes) >= 100 * batch_bytes
+
+        batch_bytes = len(encode_batch([bytes(SMALL)], 0).data)
+        await within(60, take)
+        assert sum(sizes) == 100 * batch_bytes
+        assert max(sizes[1:]) <= 4 * batch_bytes
+
+    on_broker(test)()

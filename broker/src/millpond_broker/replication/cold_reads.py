@@ -130,7 +130,14 @@ class ReadAhead:
         return reader in self.chunks
 
     def take(
-        self, reader: Reader, log: Log, offsets: range, bytes_max: int, *, is_cold: bool = False
+        self,
+        reader: Reader,
+        log: Log,
+        offsets: range,
+        bytes_max: int,
+        batches_max: int,
+        *,
+        is_cold: bool = False,
     ) -> list[StoredBatch] | None:
         """Return batches that a thread has read, from the first of `offsets` on. That must be where the
         reader's last call has ended.
@@ -162,7 +169,7 @@ class ReadAhead:
             if header.base_offset >= offsets.stop:
                 break
             bytes_max -= header.size_bytes
-            if taken and bytes_max < 0:
+            if taken and (bytes_max < 0 or len(taken) >= batches_max):
                 return taken  # the rest of the chunk stays for the next call
             taken.append(chunk.batches.popleft())
         self.forget(reader)

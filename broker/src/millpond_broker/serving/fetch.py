@@ -42,6 +42,10 @@ SUBSCRIPTIONS_MAX: Final = 20_000
 ANSWERS_MAX: Final = 5000
 """The limit for the responses in one message. Each may contain an error with many facts, and the message must
 stay within gRPC's size limit."""
+MESSAGE_BATCHES: Final = 512
+"""About the most batches in one message. A whole chunk of tiny ones would block the event loop for long."""
+BATCH_COST_BYTES: Final = 512
+"""What each batch adds to the size of a turn."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,9 +118,9 @@ class Subscription:
     """One partition in a stream, with the next offset to send. Implements `Watcher` for its partition."""
 
     __slots__ = (
+        "batch_bytes",
         "follows",
         "handle",
-        "has_large_batches",
         "is_as_stored",
         "is_ready",
         "is_uncommitted",
@@ -150,8 +154,8 @@ class Subscription:
         self.is_as_stored = is_as_stored
         # Whether the subscription is in its session's queue for a turn.
         self.is_ready = False
-        # Whether the last batches that were sent were large. Only then are the next ones left in their file.
-        self.has_large_batches = False
+        # The average size of the last batches that were sent, or at first a low guess.
+        self.batch_bytes = BATCH_COST_BYTES
         # What was last sent. None before the first response, which is sent even without records.
         self.sent_log_start: int | None = None
         self.sent_ends: Ends | None = None
@@ -174,7 +178,8 @@ class FetchSession:
         self._bulk_queue = bulk_queue
         self._ticket: Final = Ticket(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
         self._turn_bytes = 0
-        """The size of the last message if that was bulk traffic, until the stream has had a turn for it."""
+        """The cost of the last message if that was bulk traffic, until the stream has had a turn for it."""
+        self._message_batches = 0
         self._memory = memory
         self._share: Final = Share(lambda: self.wake(), self._give_up_memory)  # noqa: PLW0108 - set later
         # The bytes of batches in the last message. They count as memory until the next `take`, which is
@@ -406,10 +411,11 @@ class FetchSession:
         """Give the ready subscriptions their turns, and add the responses that end subscriptions."""
         answers: list[Fetched] = []
         room_bytes = self._room_bytes()
+        self._message_batches = 0
         for _ in range(len(self._ready)):  # at most one turn per subscription and message
             if room_bytes <= 0 or self._credit_bytes <= 0:
                 break
-            if len(answers) >= ANSWERS_MAX:
+            if len(answers) >= ANSWERS_MAX or self._message_batches >= MESSAGE_BATCHES:
                 break
             subscription = self._ready.popleft()
             subscription.is_ready = False
@@ -424,8 +430,9 @@ class FetchSession:
                 self._unsent_bytes += size_bytes
                 if answer.zero_copy is not None and self._unsent_bytes >= self._file_room_bytes:
                     break  # the connection is full, and further bytes from files would have to be copied
-        if self._unsent_bytes >= BULK_BYTES:
-            self._turn_bytes = self._unsent_bytes
+        cost_bytes = self._unsent_bytes + BATCH_COST_BYTES * self._message_batches
+        if cost_bytes >= BULK_BYTES:
+            self._turn_bytes = cost_bytes
         self._count_memory()
         while self._last_responses and len(answers) < ANSWERS_MAX:
             answers.append(self._last_responses.popleft())
@@ -464,7 +471,8 @@ class FetchSession:
         if subscription.sent_log_start is None and subscription.follows is None:
             fetched.leader_epoch = partition.epoch_for(offset)  # a leader's first response (rule 3)
         if count:
-            subscription.has_large_batches = fetched.size_bytes >= count * LARGE_BYTES
+            subscription.batch_bytes = fetched.size_bytes // count
+            self._message_batches += count
             self._metrics.fetched(partition.name.topic, count, fetched.size_bytes)
             if log.options.compaction is not None:
                 fetched.compacted_to = min(_compacted_to(partition, log), end)
@@ -519,7 +527,7 @@ class FetchSession:
 
         # The first choice is to leave large batches in their file.
         is_cold = False
-        if offsets and subscription.has_large_batches and not self._read_ahead.has(subscription):
+        if offsets and subscription.batch_bytes >= LARGE_BYTES and not self._read_ahead.has(subscription):
             room_bytes = self.room_for_files()
             if room_bytes is not None:
                 self._file_room_bytes = room_bytes
@@ -532,13 +540,16 @@ class FetchSession:
 
         # Batches that are not in memory are read by a thread, so that the loop does not wait (rule 70).
         if offsets and not partition.is_recent(offsets.start):
-            stored = self._read_ahead.take(subscription, log, offsets, bytes_max, is_cold=is_cold)
+            stored = self._read_ahead.take(
+                subscription, log, offsets, bytes_max, MESSAGE_BATCHES, is_cold=is_cold
+            )
             if stored is None or stored:
                 return stored
         else:
             self._read_ahead.forget(subscription)
 
         # All others are read here.
+        bytes_max = min(bytes_max, MESSAGE_BATCHES * subscription.batch_bytes)
         if subscription.follows is None:
             return partition.read(offsets.start, bytes_max, offsets.stop)
         return read_as_follower(partition, log, offsets, bytes_max) if offsets else []
