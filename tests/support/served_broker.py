@@ -16,7 +16,7 @@ from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.serving.fetch import FetchLimits
-from millpond_broker.serving.produce import ProduceLimits
+from millpond_broker.serving.produce_backlog import ProduceLimits
 from millpond_broker.storage.files import Files, OsFiles
 from millpond_broker.system import DiskThread, SystemClock
 

@@ -52,7 +52,7 @@ from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.serving.fetch import FetchLimits
-from millpond_broker.serving.produce import ProduceLimits
+from millpond_broker.serving.produce_backlog import ProduceLimits
 from millpond_broker.storage.directory import refuse_new_inside_another
 from millpond_broker.storage.files import Files, OsFiles, disk_bytes_of
 from millpond_broker.storage.freeing import Freeing

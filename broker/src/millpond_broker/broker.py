@@ -89,7 +89,8 @@ from millpond_broker.serving.clients import Clients
 from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.fetch_memory import FetchMemory
 from millpond_broker.serving.new_work import check_space
-from millpond_broker.serving.produce import Backlog, Batch, ProduceSession
+from millpond_broker.serving.produce import Batch, ProduceSession
+from millpond_broker.serving.produce_backlog import Backlog
 from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.standby.roles import Roles
 from millpond_broker.standby.staging import Staging

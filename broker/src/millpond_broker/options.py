@@ -13,7 +13,7 @@ from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.replication.idempotency import IDEMPOTENCY_BYTES_MAX
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.serving.fetch import FetchLimits
-from millpond_broker.serving.produce import ProduceLimits
+from millpond_broker.serving.produce_backlog import ProduceLimits
 
 
 @dataclass(frozen=True, kw_only=True)

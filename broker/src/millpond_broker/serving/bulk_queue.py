@@ -4,7 +4,7 @@ Small requests are served as they arrive. Bulk work is done in short slices, and
 loop runs until it has nothing else to do. Within the queue, each stream gets an equal share of bytes
 (start-time fair queueing), so a stream that rarely has bulk work goes to the front.
 
-`broker.py` creates one queue for the sessions of `serving/produce.py`, and one for `serving/fetch.py`.
+A broker has one queue for the sessions of `serving/produce.py`, and one for those of `serving/fetch.py`.
 """
 
 from __future__ import annotations

@@ -27,7 +27,6 @@ from millpond.wire.batch import parse_batch
 from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
 from millpond.wire.needs import Need
 from millpond_broker.core.cluster.internal_topics import check_not_internal
-from millpond_broker.core.replication.bulk_window import BulkWindow
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
@@ -35,7 +34,8 @@ from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Appended, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
-from millpond_broker.serving.bulk_queue import BULK_BYTES, BulkQueue, Ticket
+from millpond_broker.serving.bulk_queue import BULK_BYTES, Ticket
+from millpond_broker.serving.produce_backlog import Backlog
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
@@ -46,8 +46,6 @@ Each batch costs a write, and then as much again in pushes and acknowledgements.
 without a response in between are bulk traffic, however small they are."""
 BATCH_COST_BYTES: Final = 4 << 10
 """What each batch adds to the size of a turn."""
-BULK_SHARE: Final = 3 / 4
-"""The share of `ProduceLimits.total_bytes_max` at which bulk requests wait. The rest is for small ones."""
 
 _DATA: Final = attrgetter("data")
 _SIZE: Final = attrgetter("size_bytes")
@@ -96,73 +94,6 @@ class Result:
     def settle(self, error: MillpondError | None) -> None:
         self.error = error
         self.session.settled(self)
-
-
-@dataclass(frozen=True, kw_only=True)
-class ProduceLimits:
-    """Limits for the bytes of batches that are appended but not acknowledged yet."""
-
-    stream_bytes_max: int
-    """The limit for one stream, so that no client can use up the total."""
-    total_bytes_max: int
-    """The limit for all streams. It bounds the memory that a stalled disk can take."""
-
-
-class Backlog:
-    """What all produce streams of a broker share: the count of their unacknowledged bytes, the streams that
-    wait because there are too many, and the queue of bulk requests.
-    """
-
-    def __init__(self, limits: ProduceLimits, clock: Clock, note_wait: Callable[[float], None]) -> None:
-        """`note_wait` is as for `BulkQueue`."""
-        self.limits = limits
-        self._clock = clock
-        self.window: Final = BulkWindow()
-        self.bulk_queue: Final = BulkQueue(note_wait, self._seconds_closed_to_bulk)
-        self.unanswered_bytes = 0
-        # One future for each stream that waits for room, so no more than there are streams.
-        self._waiting: set[asyncio.Future[None]] = set()
-
-    @property
-    def waiting(self) -> int:
-        """The number of streams that are not read because of the total limit."""
-        return len(self._waiting)
-
-    @property
-    def has_room(self) -> bool:
-        """Whether another batch may be accepted."""
-        return self.unanswered_bytes < self.limits.total_bytes_max
-
-    def _seconds_closed_to_bulk(self) -> float:
-        is_in_share = self.unanswered_bytes < BULK_SHARE * self.limits.total_bytes_max
-        if is_in_share and self.window.has_room(self._clock.monotonic()):
-            return 0.0
-        return self.window.stalled_seconds / 2  # a partition that stalls makes room without any event
-
-    def add(self, size_bytes: int) -> None:
-        """Count the bytes of a batch that waits to be appended, or for its acknowledgement."""
-        self.unanswered_bytes += size_bytes
-
-    def remove(self, size_bytes: int) -> None:
-        """Stop counting the bytes of a batch, and wake the waiting streams if that makes room."""
-        self.unanswered_bytes -= size_bytes
-        assert self.unanswered_bytes >= 0, "every batch is answered exactly once"
-        if self.bulk_queue:
-            self.bulk_queue.advance()
-        if self._waiting and self.has_room:
-            for waiter in self._waiting:
-                if not waiter.done():
-                    waiter.set_result(None)
-
-    async def room(self) -> None:
-        """Wait until there is room. There is no timeout: the end of the stream cancels the caller."""
-        while not self.has_room:
-            waiter = asyncio.get_running_loop().create_future()
-            self._waiting.add(waiter)
-            try:
-                await waiter
-            finally:
-                self._waiting.discard(waiter)
 
 
 class ProduceSession:

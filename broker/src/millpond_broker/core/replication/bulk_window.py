@@ -5,7 +5,7 @@ larger than it takes to keep disks and links busy: the throughput times the *bas
 latency of a write when nothing is queued. As in TCP BBR, both are measured continuously, and the window is
 drained from time to time to measure the base latency again.
 
-`serving/produce.py` applies the window. Times are seconds of a monotonic clock.
+`serving/produce_backlog.py` applies the window. Times are seconds of a monotonic clock.
 """
 
 from __future__ import annotations

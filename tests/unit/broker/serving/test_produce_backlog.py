@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from millpond_broker.serving.produce import Backlog, ProduceLimits
+from millpond_broker.serving.produce_backlog import Backlog, ProduceLimits
 from millpond_broker.system import SystemClock
 
 
