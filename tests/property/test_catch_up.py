@@ -3,10 +3,13 @@
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from millpond.backup._installing import create_topic
 from millpond.cli.health import problems_of
+from millpond.errors import OperationTimeout
 from millpond.wire.rebalance_throttle import encode_throttle
 from tests.sim.cluster import world as worlds
 from tests.sim.cluster.script import health_problems, play, replica, state_of, within
@@ -48,6 +51,86 @@ def test_the_copies_of_a_rebalance_share_its_whole_throttle_on_top_of_new_writes
             await client.admin.set_replicas("t", 3, throttle=RATE, timeout=60)
             assert 16 < world.loop.time() - began < 23, "two copies of 10 s each"
         assert (await client.admin.describe_topic("t")).config["catch_up_rate"] == "-1"
+
+    play(story)
+
+
+@pytest.fixture
+def log(monkeypatch):
+    """The logger of rebalances. The simulation keeps log records from `caplog`."""
+    logger = Mock()
+    monkeypatch.setattr("millpond.admin.rebalance._log", logger)
+    return logger
+
+
+async def rate_of(client, name="t"):
+    return int((await client.admin.describe_topic(name)).config["catch_up_rate"])
+
+
+@pytest.mark.parametrize("then", ["rerun", "rerun unthrottled", "rerun later", "rebalance", "cancel"])
+def test_an_interrupted_rebalance_keeps_its_throttle_until_it_is_rerun_or_cancelled(then, log):
+    async def story(world, client):
+        admin = client.admin
+        await admin.create_topic("t", partitions=1, replicas=1)
+        await fill(client, 10)
+        began = world.loop.time()
+        call = asyncio.ensure_future(admin.set_replicas("t", 3, throttle=RATE))
+        await asyncio.sleep(3)
+        call.cancel()
+        await asyncio.wait([call])
+        assert call.cancelled()
+        assert log.warning.call_count == 1
+        await asyncio.sleep(3)
+        assert await rate_of(client) == encode_throttle(RATE)
+        assert len(state_of(world, "t").isr) == 1
+        if then == "rerun later":
+            await within(20, lambda: len(state_of(world, "t").isr) == 3)
+        if then == "cancel":
+            assert await admin.cancel_moves() == [("t", 0)]
+        elif then == "rerun unthrottled":
+            await admin.set_replicas("t", 3, timeout=5)
+        else:
+            if then == "rebalance":
+                await admin.rebalance(replicas=3, throttle=RATE, timeout=60)
+            else:
+                await admin.set_replicas("t", 3, throttle=RATE, timeout=60)
+            assert world.loop.time() - began > 16, "two copies of 10 s each"
+        assert len(state_of(world, "t").isr) == (1 if then == "cancel" else 3)
+        assert await rate_of(client) == -1
+
+    play(story)
+
+
+def test_an_interrupted_rebalance_removes_the_hard_limit_that_it_sets_for_older_brokers(monkeypatch):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, replicas=1)
+        await fill(client, 10)
+        with pytest.raises(OperationTimeout):
+            await client.admin.set_replicas("t", 3, throttle=RATE, timeout=3)
+        assert await rate_of(client) == -1
+
+    monkeypatch.setattr("millpond._core.rebalance.SHARED_THROTTLE_LEVEL", 1000)
+    play(story)
+
+
+@pytest.mark.parametrize(("throttle", "warnings"), [(RATE, 1), (None, 0)])
+def test_a_rebalance_warns_if_a_topics_own_rate_overrides_its_throttle(throttle, warnings, log):
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, replicas=1, config={"catch_up_rate": RATE})
+        await client.admin.set_replicas("t", 3, throttle=throttle)
+        assert (log.warning.call_count, await rate_of(client)) == (warnings, RATE)
+
+    play(story)
+
+
+def test_a_restored_or_mirrored_topic_gets_a_users_rate_but_not_the_throttle_of_a_rebalance():
+    async def story(world, client):
+        for name, rate, copied in ("t", encode_throttle(RATE), -1), ("u", RATE + 1, RATE + 1):
+            config = {"catch_up_rate": str(rate)}
+            owner = {"name": name, "partitions": 1, "replicas": 1, "min_insync": 1, "config": config}
+            await create_topic(client.connection, owner, None)
+            await create_topic(client.connection, {**owner, "name": f"{name}.high"}, owner)
+            assert [await rate_of(client, each) for each in (name, f"{name}.high")] == [copied] * 2
 
     play(story)
 
@@ -104,6 +187,8 @@ def test_a_topics_rate_is_a_hard_limit_and_a_replica_that_loses_ground_is_a_warn
             assert replica(world, 2, "t").log.size_bytes < (world.loop.time() - began + 1.1) * limit
             problems = {problem.name: problem for problem in problems_of(await client.admin.status())}
             assert not problems["losing_ground"].harmful
+            unwarned = problems_of(replace(await client.admin.status(), troubles={}))
+            assert problems["under_replicated"].do not in [problem.do for problem in unwarned]
             await client.admin.alter_topic("t", config={"catch_up_rate": -1})
             await within(5, lambda: 2 in state_of(world, "t").isr)
             await within(2, lambda: not health_problems(world, "losing_ground"))

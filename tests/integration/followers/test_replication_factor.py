@@ -6,6 +6,7 @@ import pytest
 
 from millpond.errors import InvalidConfig, InvalidRequest, UnknownTopic
 from millpond.testing import LocalCluster
+from millpond.wire.rebalance_throttle import encode_throttle
 from tests.integration.cluster import disasters
 from tests.support.cluster import millpond_command
 from tests.support.load import Load
@@ -32,6 +33,17 @@ async def test_one_topic_and_its_companions_get_more_replicas_under_load() -> No
         assert await admin.set_replicas("t", 3) == []
         assert not load.failures
         await load.audit(cluster.bootstrap)
+
+
+async def test_describe_shows_the_throttle_of_a_rebalance_in_mib_and_json_keeps_the_stored_value() -> None:
+    stored = str(encode_throttle(37 << 19))
+    async with LocalCluster(brokers=1) as cluster, cluster.client(timeout=30) as client:
+        await client.admin.create_topic("t", config={"catch_up_rate": stored})
+        shown = await disasters.millpond(["millpond", "topic", "describe", "t", "-b", cluster.bootstrap])
+        assert stored not in shown.stdout
+        assert {"18.5", "catch_up_rate=-1"} <= {*shown.stdout.split()}
+        (topic,) = await millpond_command(cluster, "topic", "describe", "t")
+        assert topic["config"]["catch_up_rate"] == stored
 
 
 async def test_a_bad_replication_factor_changes_nothing() -> None:

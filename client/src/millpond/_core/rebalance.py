@@ -11,7 +11,7 @@ from zlib import crc32
 
 from millpond._core.cluster_view import TopicView
 from millpond.wire.names import is_reserved_name
-from millpond.wire.rebalance_throttle import SHARED_THROTTLE_LEVEL, encode_throttle
+from millpond.wire.rebalance_throttle import SHARED_THROTTLE_LEVEL, decode_throttle, encode_throttle
 from millpond.wire.record import TopicPartition
 from millpond.wire.spread import Spread, with_leader
 
@@ -46,8 +46,27 @@ def limit(throttle: int, at_once: int, feature_level: int) -> int:
 
 
 def is_left(catch_up_rate: str) -> bool:
-    """Whether a topic's `catch_up_rate` was set by a rebalance, which then has to remove it."""
+    """Whether a topic's `catch_up_rate` was set by a rebalance, which then has to remove it.
+
+    Plain odd values count at every feature level: older clients still set them, and one that is left behind
+    is a hard limit that can keep a replica out of sync permanently.
+    """
     return int(catch_up_rate) > 0 and int(catch_up_rate) % 2 == 1
+
+
+def shared_throttle(config: Mapping[str, str]) -> int | None:
+    """Return the shared throttle that a rebalance has stored in a topic's settings, if any."""
+    return decode_throttle(int(config.get("catch_up_rate", "-1")))
+
+
+def interrupted_moves(topics: Mapping[str, TopicView]) -> list[Move]:
+    """Return the moves that are still running under the shared throttle of an earlier rebalance."""
+    return [
+        Move(name, each.partition, tuple(it for it in each.replicas if it not in each.adding), each.target)
+        for name, topic in topics.items()
+        for each in topic.partitions
+        if each.adding and each.leader is not None and shared_throttle(topic.config)
+    ]
 
 
 def min_insync_after(topic: TopicView, replicas: int | None) -> int:

@@ -8,6 +8,7 @@ automatically.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -17,7 +18,7 @@ from typing import Final
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.queue_topics import owner_of
-from millpond._core.rebalance import Move, is_left, limit, min_insync_after, plan
+from millpond._core.rebalance import Move, interrupted_moves, is_left, limit, min_insync_after, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -42,6 +43,8 @@ STUCK_SECONDS: Final = 60.0
 """After this long without progress, a rebalance is reported as stuck."""
 MOVES_AT_ONCE: Final = 10
 """How many partitions move concurrently by default."""
+
+_log: Final = logging.getLogger("millpond")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,8 +152,9 @@ class RebalanceAdmin:
         Each topic is spread evenly, and so are the totals per broker. A second call moves nothing. Producers
         and consumers are not interrupted.
 
-        If the call is interrupted, the moves that have started continue. Call it again to finish the rest, or
-        call `RebalanceAdmin.cancel_moves` to revert the moves in progress.
+        If the call is interrupted, the moves that have started continue under its throttle. Call it again to
+        finish, or call `RebalanceAdmin.cancel_moves` to revert the moves in progress. Both remove the
+        throttle.
 
         Args:
             without: The IDs of brokers to move all replicas off, so that they can be stopped permanently.
@@ -267,9 +271,15 @@ class RebalanceAdmin:
         at_once: int,
         on_progress: Callable[[RebalanceProgress], None] | None,
     ) -> None:
-        """Run moves of these topics under a throttle, and remove the throttle afterwards."""
-        await self._set_throttle(topics, None)  # a call that was killed may have left its throttle behind
-        moved = {move.topic: topics[move.topic] for move in moves if move.is_copy}
+        """Run moves of these topics under a throttle, along with those that an interrupted call has left
+        running. Remove the throttle afterwards, unless it is shared and moves are still running.
+        """
+        resumed = interrupted_moves(topics)
+        moved = {move.topic: topics[move.topic] for move in (*resumed, *moves) if move.is_copy}
+        planned = {(move.topic, move.partition) for move in moves}
+        moves = [*(move for move in resumed if (move.topic, move.partition) not in planned), *moves]
+        unthrottled = {name: it for name, it in topics.items() if throttle is None or name not in moved}
+        await self._set_throttle(unthrottled, None)  # an interrupted call may have left its throttle behind
         try:
             if throttle is not None:
                 await self._set_throttle(moved, limit(throttle, at_once, self._connection.view.feature_level))
@@ -279,7 +289,13 @@ class RebalanceAdmin:
                 current = self._connection.view.topics
                 owners = {owner_of(name, current) for name in moved}  # companions inherit the throttle
                 throttled = {name: it for name, it in current.items() if owner_of(name, current) in owners}
-                await self._set_throttle(throttled, None)
+                if interrupted_moves(throttled):
+                    _log.warning(
+                        "the moves in progress continue under the throttle. Run this again to finish,"
+                        " or revert them with: millpond cluster rebalance --cancel"
+                    )
+                else:
+                    await self._set_throttle(throttled, None)
 
     async def _set_leaving(self, brokers: set[int]) -> None:
         """Mark exactly these brokers as leaving. A cluster with older brokers does not support that, and is
@@ -311,6 +327,12 @@ class RebalanceAdmin:
         for name, topic in topics.items():
             set_before = topic.config.get("catch_up_rate", "-1")
             is_ours = is_left(set_before) or (rate is not None and set_before == "-1")
+            if rate is not None and not is_ours:
+                _log.warning(
+                    "%s is not copied at the throttle but at its own catch_up_rate, which includes new"
+                    " writes: its moves cannot finish while producers write faster",
+                    name,
+                )
             if is_reserved_name(name) or not is_ours:
                 continue
             with suppress(UnknownTopic):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from millpond._core.cluster_view import ClusterView
+from millpond._core.rebalance import shared_throttle
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
 from millpond._transport.connection import Connection
@@ -21,6 +22,8 @@ async def create_topic(
     """
     name = request["name"]
     config = dict(request.get("config", {}))
+    if shared_throttle(config):  # it belongs to a rebalance of the source
+        del config["catch_up_rate"]
     replicas, min_insync = replication_for(connection.view, request)
     notes = []
     if replicas < request["replicas"]:

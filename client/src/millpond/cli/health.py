@@ -200,7 +200,7 @@ _OF_PARTITIONS: Final = (
         "under_replicated",
         lambda placed: placed.is_under_replicated and not placed.is_under_min_insync,
         "under-replicated",
-        "start the brokers that are down; replicas on running brokers catch up without help",
+        "start the brokers that are down; their replicas then catch up",
         lacks_replicas=True,
     ),
     _PartitionProblemKind(
@@ -297,7 +297,7 @@ def _retired_broker_problems(status: ClusterStatus) -> Iterable[Problem]:
 
 def _throttle_problems(status: ClusterStatus) -> Iterable[Problem]:
     """Report topics that still have the limit of `rebalance --throttle`. That command removes the limit at
-    its end, unless it is killed.
+    its end, unless it is interrupted.
     """
     found = [topic.name for topic in status.topics if is_left(topic.config.get("catch_up_rate", "-1"))]
     if not found or not status.current:
@@ -616,9 +616,11 @@ def _partition_problem(
     behind = set[int]().union(*(each.not_in_sync for each in found))
     answering = {broker.id for broker in status.brokers} - status.silent.keys()
     do = kind.do
-    is_link_cut = any(it.kind == "peer_unreachable" for each in status.troubles.values() for it in each)
-    if kind.lacks_replicas and behind <= answering and is_link_cut:
+    reported = {it.kind for each in status.troubles.values() for it in each}
+    if kind.lacks_replicas and behind <= answering and "peer_unreachable" in reported:
         do = "restore the link between the brokers above; the replicas then catch up"
+    elif kind.lacks_replicas and behind <= answering and "losing_ground" in reported:
+        do = "follow the advice above for the follower that is losing ground"
     elif kind.lacks_replicas and behind <= answering:
         do = _advice_to_see_logs(behind)
     elif kind.lacks_replicas:

@@ -272,8 +272,9 @@ class Admin:
     Each topic is spread evenly, and so are the totals per broker. A second call moves nothing. Producers
     and consumers are not interrupted.
 
-    If the call is interrupted, the moves that have started continue. Call it again to finish the rest, or
-    call `RebalanceAdmin.cancel_moves` to revert the moves in progress.
+    If the call is interrupted, the moves that have started continue under its throttle. Call it again to
+    finish, or call `RebalanceAdmin.cancel_moves` to revert the moves in progress. Both remove the
+    throttle.
 
     Args:
         without: The IDs of brokers to move all replicas off, so that they can be stopped permanently.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from millpond._core.mistaken_times import is_future
-from millpond._core.rebalance import Move
+from millpond._core.rebalance import Move, shared_throttle
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
@@ -172,7 +172,11 @@ def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
         return
     print(_topic_summary(topic))
     print(f"id: {topic.id}")
-    print("config: " + " ".join(f"{key}={value}" for key, value in sorted(topic.config.items())))
+    config = dict(topic.config)
+    if throttle := shared_throttle(config):
+        config["catch_up_rate"] = "-1"  # the topic has no limit of its own
+        print(f"rebalance throttle: {round(throttle / (1 << 20), 4):g} MiB/s")
+    print("config: " + " ".join(f"{key}={value}" for key, value in sorted(config.items())))
     columns = "PARTITION LEADER EPOCH REPLICAS ISR ELR LOG-START HIGH-WATERMARK LOG-END".split()
     print_table(columns, [tuple(partition.as_dict().values()) for partition in topic.partitions])
 
