@@ -4,6 +4,7 @@ A probe sends 20 keyed records per second to a topic of its own, and reads them 
 send one record. The neighbor runs in one process with a lower priority, and is one of:
 
 - `bulk:N`: N producers that write 50 kB records as fast as they can.
+- `awaited:N`: N producers that each await one 70 kB record after another.
 - `readers:N`: N consumers that read 300 MB again and again.
 - `flood:N`: N producers that each await one small record after another.
 - `pipelined:N`: N streams that send small requests without waiting for the responses.
@@ -47,6 +48,7 @@ START_SECONDS_MAX: Final = 60.0
 PROBES_PER_SECOND: Final = 20
 NEW_CLIENTS: Final = 50
 VALUE_BYTES: Final = 50_000
+AWAITED_BYTES: Final = 70_000
 ARCHIVE_RECORDS: Final = 6_000
 SINGLE_RECORDS: Final = 50_000
 SPAWN: Final = multiprocessing.get_context("spawn")
@@ -55,7 +57,7 @@ Result = dict[str, float]
 
 
 async def be_neighbor(kind: str, settings: dict[str, Any], done: MutableSequence[float], number: int) -> None:
-    """Load the cluster until killed, and add the megabytes or the small records to `done[number]`."""
+    """Load the cluster until killed, and add the megabytes or the single records to `done[number]`."""
     value = os.urandom(VALUE_BYTES)
 
     def add(amount: float) -> None:
@@ -71,6 +73,9 @@ async def be_neighbor(kind: str, settings: dict[str, Any], done: MutableSequence
                 await producer.enqueue("bulk", value)
             done[number] += 20 * VALUE_BYTES / 1e6
             await asyncio.sleep(0)
+        while kind == "awaited":
+            await producer.send("bulk", bytes(AWAITED_BYTES))
+            done[number] += 1
         while kind == "flood":
             await producer.send("bulk", value[:100], partition=number % 6)
             done[number] += 1

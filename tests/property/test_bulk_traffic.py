@@ -136,15 +136,16 @@ async def test_a_stalled_partition_delays_other_bulk_writes_only_once(stage):
 
 
 @on_broker
-async def test_bulk_writes_leave_a_part_of_the_memory_limit_to_small_ones(stage):
+async def test_a_stalled_partition_leaves_a_part_of_the_memory_limit_to_the_others(stage):
     stage.partitions[0].leader._committed_end = lambda: 0
-    small, *stalled = await stage.producers(41)
+    healthy, *stalled = await stage.producers(41)
     writes = [asyncio.create_task(stage.write(session, [LARGE] * 5)) for session in stalled]
     await asyncio.sleep(5)
     assert stage.partitions[0].log.log_end < 200
-    assert await stage.write(small, [SMALL] * 3, partition=1) == [0, 1, 2]
-    for write in writes:
-        write.cancel()
+    assert await stage.write(healthy, [SMALL, LARGE, LARGE], partition=1) == [0, 1, 2]
+    del stage.partitions[0].leader._committed_end
+    await stage.write(healthy, [SMALL])
+    assert len(sum(await asyncio.gather(*writes), [])) == 200  # noqa: RUF017 - they are few
 
 
 @on_broker

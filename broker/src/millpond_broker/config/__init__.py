@@ -276,7 +276,7 @@ class LimitsConfig:
     """How often the broker applies retention and retries failed partitions. Each round covers all partitions
     that have changed, and 256 idle ones."""
     catch_up_bytes_per_second: int = _integer_setting(64 << 10, 1 << 40, default=CATCH_UP_BYTES_PER_SECOND)
-    """The rate at which this broker sends their backlog to new and returning replicas, in total. New writes
+    """The rate at which this broker sends the backlog of all new and returning replicas. New writes
     are replicated on top of it. Raise it to shorten restarts and moves, or lower it to protect clients."""
     scrub_bytes_per_second: int = _integer_setting(0, 1 << 30, default=4 << 20)
     """The rate at which the broker scans its logs in the background to detect corruption while other replicas

@@ -18,7 +18,7 @@ from typing import Final
 
 BULK_BYTES: Final = 64 << 10
 """A message of this size is bulk traffic."""
-SLICE_BYTES: Final = 256 << 10
+SLICE_BYTES: Final = 640 << 10
 """A slice ends with the turn that takes it to this many bytes."""
 PAUSE_ITERATIONS: Final = 6
 """A pause ends after this many idle event loop iterations. grpc.aio needs about five to accept a call."""

@@ -31,7 +31,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
 from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
-from millpond_broker.replication.partition import Appended, Partition
+from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.serving.bulk_queue import BULK_BYTES, Ticket
@@ -44,8 +44,8 @@ TURN_BATCHES: Final = 64
 """How many batches of one message are appended in one turn of the event loop, before other tasks may run.
 Each batch costs a write, and then as much again in pushes and acknowledgements. This many batches
 without a response in between are bulk traffic, however small they are."""
-BATCH_COST_BYTES: Final = 4 << 10
-"""What each batch adds to the size of a turn."""
+BATCH_COST_BYTES: Final = 16 << 10
+"""What each batch adds to the size of a turn: about the bytes that take as long to append."""
 
 _DATA: Final = attrgetter("data")
 _SIZE: Final = attrgetter("size_bytes")
@@ -80,7 +80,7 @@ class Result:
     appended: Appended | None = None
     appended_at: float = 0.0
     error: MillpondError | None = None
-    window_partition: Partition | None = None
+    window_key: Key | None = None
     """The batch's partition, if the batch counts in the `BulkWindow`."""
 
     @property
@@ -174,6 +174,8 @@ class ProduceSession:
 
     async def room(self) -> None:
         """Append the rest of the last message, and wait until the next message may be read."""
+        while self._is_held_back():  # the stall may end without any result for this stream
+            await asyncio.sleep(self._backlog.window.target_seconds)
         while self._turn_bytes and not self._take_turn():
             self._has_room = asyncio.Event()
             await self._has_room.wait()
@@ -206,7 +208,14 @@ class ProduceSession:
             self._start_appending(batches)
         else:
             self._queued = batches
-        self._take_turn()
+        if not self._is_held_back():
+            self._take_turn()
+
+    def _is_held_back(self) -> bool:
+        """Whether the queued message may not ask for a turn yet, because it is for a stalled partition."""
+        if not self._queued or self._ticket.is_waiting or self._ticket.has_turn:
+            return False
+        return self._backlog.holds_back((batch.topic_id, batch.partition) for batch in self._queued)
 
     def _take_turn(self) -> bool:
         """Start to append the queued message if the stream has its turn, and return whether it has."""
@@ -324,9 +333,10 @@ class ProduceSession:
                 continue
             self._unanswered_bytes += result.size_bytes
             self._backlog.unanswered_bytes += result.size_bytes
-            if self._is_bulk:
-                result.window_partition = partition
-                self._backlog.window.add(partition, result, result.size_bytes, self._clock.monotonic())
+            # A batch that is already acknowledged waits for no disk or follower.
+            if self._is_bulk and not (result.appended is not None and result.appended.settled):
+                result.window_key = partition.key
+                self._backlog.window.add(partition.key, result, result.size_bytes, self._clock.monotonic())
 
     def _may_coalesce(self, batch: Batch) -> bool:
         """Whether a batch may wait in the coalescer, to share a write with batches of other streams."""
@@ -397,8 +407,8 @@ class ProduceSession:
         self._unanswered_bytes -= size_bytes
         self._burst_batches = 0
         for result in settled:
-            if result.window_partition is not None:
-                self._backlog.window.remove(result.window_partition, result, now)
+            if result.window_key is not None:
+                self._backlog.window.remove(result.window_key, result, now)
         self._backlog.remove(size_bytes)
         if not self._closed:
             self.flush()

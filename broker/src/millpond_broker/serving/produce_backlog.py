@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -14,8 +14,10 @@ from millpond_broker.core.replication.bulk_window import BulkWindow
 from millpond_broker.serving.bulk_queue import BulkQueue
 from millpond_broker.system import Clock
 
-BULK_SHARE: Final = 3 / 4
-"""The share of `ProduceLimits.total_bytes_max` at which bulk requests wait. The rest is for small ones."""
+STALLED_SHARE: Final = 1 / 2
+"""The share of `ProduceLimits.total_bytes_max` from which bulk requests for stalled partitions wait. The rest
+is left to the other partitions.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,10 +56,16 @@ class Backlog:
         return self.unanswered_bytes < self.limits.total_bytes_max
 
     def _seconds_closed_to_bulk(self) -> float:
-        is_in_share = self.unanswered_bytes < BULK_SHARE * self.limits.total_bytes_max
-        if is_in_share and self.window.has_room(self._clock.monotonic()):
+        if self.has_room and self.window.has_room(self._clock.monotonic()):
             return 0.0
         return self.window.stalled_seconds / 2  # a partition that stalls makes room without any event
+
+    def holds_back(self, partitions: Iterable[Hashable]) -> bool:
+        """Whether a bulk request for these partitions must wait before it joins the queue."""
+        if self.unanswered_bytes < STALLED_SHARE * self.limits.total_bytes_max:
+            return False
+        now = self._clock.monotonic()
+        return any(self.window.is_stalled(partition, now) for partition in partitions)
 
     def add(self, size_bytes: int) -> None:
         """Count the bytes of a batch that waits to be appended, or for its acknowledgement."""

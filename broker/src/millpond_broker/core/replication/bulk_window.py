@@ -68,13 +68,17 @@ class BulkWindow:
         """The age at which a partition's writes stop counting."""
         return STALLED_FACTOR * self.target_seconds
 
+    def is_stalled(self, partition: Hashable, now: float) -> bool:
+        """Whether a partition's oldest write is overdue."""
+        if (pending := self._partitions.get(partition)) is None:
+            return False
+        oldest = next(iter(pending.writes.values()))
+        return now - oldest.admitted_at >= self.stalled_seconds
+
     def has_room(self, now: float) -> bool:
         """Whether another request may be admitted."""
-        stalled_before = now - self.stalled_seconds
         self._used_bytes = sum(
-            partition.size_bytes
-            for partition in self._partitions.values()
-            if next(iter(partition.writes.values())).admitted_at > stalled_before
+            pending.size_bytes for key, pending in self._partitions.items() if not self.is_stalled(key, now)
         )
         is_full = self._used_bytes >= self.limit_bytes
         self._was_full |= is_full
@@ -106,6 +110,8 @@ class BulkWindow:
         if 0 < latency < self.stalled_seconds:
             bytes_per_second = window_used_bytes / latency
             wanted_bytes = max(WINDOW_BYTES_MIN, bytes_per_second * self.target_seconds)
+            # A write to a topic that is faster than the others overstates the throughput.
+            wanted_bytes = min(wanted_bytes, 2 * self.limit_bytes)
             # A whole window of writes moves the limit about halfway.
             weight = min(1.0, size_bytes / self.limit_bytes) / 2
             self.limit_bytes += weight * (wanted_bytes - self.limit_bytes)

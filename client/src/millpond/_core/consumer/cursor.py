@@ -209,7 +209,7 @@ class FetcherSession:
     pinged_at: float | None = None
     """The time of an unanswered ping."""
     timeouts: int = 0
-    """How many streams to this broker in a row were given up before any response. The first one resets it."""
+    """How many streams to this broker in a row were given up before any response. A response resets it."""
 
     @property
     def outstanding_bytes(self) -> int:
