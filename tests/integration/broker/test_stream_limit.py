@@ -15,6 +15,7 @@ import millpond
 from millpond import cli
 from millpond._transport.channel import NOTHING
 from millpond._transport.watch import METADATA
+from millpond.errors import BrokerNotReady, DeliveryTimeout
 from millpond.testing import LocalCluster
 from millpond_broker.rpc.metadata import RESERVED_WATCHES
 from tests.support.gateway import running
@@ -74,6 +75,19 @@ async def test_the_client_with_most_streams_is_named_and_commands_work_at_the_li
         assert own.broker.readiness()[0]
         await run("clients")
     await until(lambda: not own.broker.health_monitor.current)
+
+
+async def test_a_rejected_producer_names_the_limit(own: Served, caplog: pytest.LogCaptureFixture) -> None:
+    async with millpond.connect(own.address) as client:
+        await client.admin.create_topic("t", partitions=1)
+        for _ in range(STREAMS_MAX - 1):
+            await (await client.producer()).send("t", b"x")
+        producer = await client.producer(delivery_timeout=3)
+        with pytest.raises(DeliveryTimeout, match=r"limits\.streams_max") as late:
+            await producer.send("t", b"x")
+        assert isinstance(late.value.__cause__, BrokerNotReady)
+        (logged,) = [each.getMessage() for each in caplog.records if each.name == "millpond"]
+        assert "limits.streams_max" in logged
 
 
 async def test_the_reserve_is_bounded_and_gateways_leave_some_for_the_command_line(own: Served) -> None:
