@@ -42,9 +42,9 @@ from millpond_broker.core.cluster.early_warnings import (
     Use,
     expiring_tokens,
     near_limits,
+    near_stream_limit,
     unreached_issuers,
     uses_of_access,
-    uses_of_streams,
 )
 from millpond_broker.core.cluster.events import Decisions, EventBuffer
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
@@ -561,9 +561,10 @@ class Broker:
             expiring = expiring_tokens(image.access.tokens.values(), now_ms)
             unreached = unreached_issuers(image)
         self.health_monitor.announce(HealthProblemKind.ISSUER_UNREACHABLE, unreached)
-        self.is_only_near_stream_limit = not near_limits(uses)
-        uses += uses_of_streams([*self._streams.values(), *self._clients.ids()], self.options.streams_max)
-        self.health_monitor.announce(HealthProblemKind.LIMIT_NEAR, near_limits(uses))
+        others = near_limits(uses)
+        self.is_only_near_stream_limit = not others
+        streams = near_stream_limit([*self._streams.values(), *self._clients.ids()], self.options.streams_max)
+        self.health_monitor.announce(HealthProblemKind.LIMIT_NEAR, "; ".join(filter(None, (others, streams))))
         self.health_monitor.announce(HealthProblemKind.TOKEN_EXPIRES, expiring)
         self.health_monitor.announce(
             HealthProblemKind.CLIENT_CERTIFICATE, self.client_certificates.describe_expiring()
@@ -586,8 +587,9 @@ class Broker:
             is_serving = self.phase is Phase.RUNNING and self.is_in_touch()
             self.health_monitor.check_clock_skew(self._clock, is_serving=is_serving)
             self._clock.note_uptime(is_serving=is_serving)
-            self.metrics.client_load.sample(self._clock.monotonic())
-            overload = self.metrics.process_load.describe_overload(self.metrics.client_load)
+            clients = self.metrics.client_load
+            clients.sample(self._clock.monotonic())
+            overload = self.metrics.process_load.describe_overload(clients, self.access.is_required)
             self.health_monitor.announce(HealthProblemKind.OVERLOADED, overload)
             await next_tick(POLL_SECONDS)
 

@@ -102,3 +102,13 @@ async def test_overload_is_only_a_warning(
         found = findings(await client.admin.status(), await client.admin.measure())
     assert [(each.severity, each.trouble) for each in found] == [("warning", "overloaded")]
     assert not described.troubles, "released clients would call the cluster unhealthy"
+
+
+async def test_a_quota_without_security_is_set_with_a_note(
+    own: Served, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = ["quota", "set", "backfill", "write_rate=10MB", "-o", "json", "-b", own.address]
+    assert await asyncio.to_thread(cli.main, words) == 0
+    out, err = capsys.readouterr()
+    assert json.loads(out) == {"subject": "backfill", "write_rate": 10_000_000}
+    assert "security.required" in err

@@ -64,6 +64,17 @@ def test_an_overload_is_not_all_well_before_the_findings_are_refreshed(console, 
     console.check("clients")
 
 
+def test_the_advice_of_a_broker_is_not_cut_off(console):
+    finding = dict.fromkeys(("topic", "group", "app", "task")) | {"broker": 1, "count": 0, "effects": []}
+    finding |= {"kind": "broker_trouble", "severity": "warning", "text": "Busy.", "cause": "advice " * 70}
+    page = console.open("/brokers")
+    page.route("**/v1/attention?*", lambda route: route.fulfill(json={"items": [finding], "total": 1}))
+    page.get_by_role("link", name="Overview").click()
+    cause = page.locator(".attention small")
+    expect(cause).to_contain_text("advice")
+    assert cause.evaluate("it => it.scrollHeight <= it.clientHeight && it.scrollWidth <= it.clientWidth")
+
+
 def test_a_broker_that_is_down_needs_attention(console):
     console.expect_refusal(503)
     with LocalCluster(2, voters=1) as cluster, running(cluster.bootstrap) as gateway:

@@ -6,17 +6,21 @@ import asyncio
 import datetime as dt
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+import millpond
 from millpond._local.certificates import Authority
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.early_warnings import DAY_MS
 from millpond_broker.core.metadata.commands import SetToken
+from millpond_broker.observe.load import OVERLOAD_SAMPLES
+from tests.integration.security.secured import secured
 from tests.sim.cluster.script import health_problems, play, within
 from tests.support.cli import run_command
 from tests.support.gateway import Gateway, running
-from tests.support.waiting import block_until
+from tests.support.waiting import block_until, until
 
 
 @pytest.fixture(scope="module")
@@ -130,3 +134,24 @@ def test_the_certificate_of_a_client_is_announced_once_it_is_shown(tmp_path, mon
         assert status.returncode == 0
         assert b"1 broker warning of clients' certificates that expire" in status.stdout
         assert "billing" in cluster.logs(0)
+
+
+async def test_the_overload_warning_names_the_principal_only_to_administrators(tmp_path: Path) -> None:
+    async def warning_for(client: millpond.Client) -> str:
+        (trouble,) = (await client.admin.status()).troubles[1]
+        return trouble.text
+
+    async with secured(tmp_path) as cluster:
+        broker = cluster.served.broker
+        await cluster.admin.admin.add_rule("watcher", "view", "cluster")
+        watcher = await cluster.client("watcher")
+        token = await cluster.token("etl")
+        async with millpond.connect(cluster.served.address, token=token, client_id="backfill"):
+            with broker.metrics.client_load.call("backfill", "etl") as traffic:
+                traffic.bytes_in += 1 << 40
+            for _ in range(OVERLOAD_SAMPLES):
+                broker.metrics.process_load.sample(0.4, 0.9)
+            await until(lambda: "'backfill'" in str([each.text for each in broker.health_monitor.current]))
+            shown, hidden = await asyncio.gather(warning_for(cluster.admin), warning_for(watcher))
+        assert "quota set etl write_rate=" in shown
+        assert hidden.count("quota set PRINCIPAL write_rate=") == 1

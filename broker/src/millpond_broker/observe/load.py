@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -27,6 +28,7 @@ WAIT_SECONDS_MIN: Final = 0.005
 NAMED_MAX: Final = 100
 """How many client IDs are reported by name. The rest are summed, since programs may generate IDs."""
 OTHERS: Final = "(others)"
+_PRINCIPAL: Final = "PRINCIPAL"
 BYTES_PER_BATCH: Final = 32 << 10
 """When clients are ranked, this many bytes weigh as much as one request, batch or delivery."""
 
@@ -43,9 +45,9 @@ class ProcessLoad:
         self.is_overloaded = False
 
     def note_wait(self, seconds: float) -> None:
-        """Record how long a request waited for its turn on the event loop.
+        """Record how long a request waited behind the bulk requests of other streams (rule 80).
 
-        Waits for quotas, long polls and followers do not belong here.
+        Its own waits for quotas, long polls and followers do not belong here.
         """
         if seconds >= WAIT_SECONDS_MIN:
             self.wait_seconds_total += seconds
@@ -74,20 +76,23 @@ class ProcessLoad:
         lags = sorted(self._lags)
         return lags[len(lags) // 2] if lags else 0.0
 
-    def describe_overload(self, clients: ClientLoad) -> str:
+    def describe_overload(self, clients: ClientLoad, is_secured: bool) -> str:
         """Return the reason for the health problem, or an empty string if there is no overload."""
         if not self.is_overloaded:
             return ""
-        reason = f"event loop lag is {1000 * self.lag_seconds:,.0f} ms"
+        cpu = f"at {self.cpu_share:.0%} CPU"
+        reason = f"event loop lag is {1000 * self.lag_seconds:,.0f} ms, {cpu}"
         if self.lag_seconds < OVERLOAD_LAG_SECONDS:
-            reason = "they queue for the event loop"
-        reason += f", at {self.cpu_share:.0%} CPU"
+            reason = f"bulk requests wait behind those of other clients, {cpu}"
+            reason += ". The bottleneck may be the CPU, the disk or the followers"
         _, counts = clients.recent()
         if not counts:
             return reason
         client_id, its = next(iter(counts.items()))
         rate = "read_rate" if its["bytes_out"] > its["bytes_in"] else "write_rate"
-        advice = f"With security on, limit it with: millpond quota set PRINCIPAL {rate}=10MB"
+        advice = f"Limit its rate per broker: millpond quota set {_PRINCIPAL} {rate}=10MB"
+        if not is_secured:
+            advice = "Slow it down, or enable security and give it a quota"
         return f"{reason}. The busiest client is {client_id!r:.100}. {advice}"
 
 
@@ -102,6 +107,8 @@ class ClientTraffic:
     deliveries: int = 0
     """The responses with records, to consumers and workers."""
     open_calls: int = 0
+    principal: str = ""
+    """Who makes the calls. Empty if several principals use this client ID."""
 
     def take(self) -> Counter[str]:
         """Return the counts by name, and reset them."""
@@ -130,9 +137,12 @@ class ClientLoad:
         self._others_total = ClientTraffic().take()
 
     @contextmanager
-    def call(self, client_id: str) -> Iterator[ClientTraffic]:
+    def call(self, client_id: str, principal: str = "") -> Iterator[ClientTraffic]:
         """Count a call as one request, and yield the object that counts its further traffic."""
-        traffic = self._counting.get(client_id) or self._counting.setdefault(client_id, ClientTraffic())
+        if (traffic := self._counting.get(client_id)) is None:
+            traffic = self._counting[client_id] = ClientTraffic(principal=principal)
+        elif traffic.principal != principal:
+            traffic.principal = ""
         traffic.requests += 1
         traffic.open_calls += 1
         try:
@@ -165,6 +175,13 @@ class ClientLoad:
             for client_id, added in counts.items():
                 sums.setdefault(client_id, Counter()).update(added)
         return sum(seconds for seconds, _ in self._recent), _busiest(sums)
+
+    def with_principal(self, warning: str) -> str:
+        """Put the busiest client's principal, if it is known, into the current overload warning."""
+        traffic = self._counting.get(next(iter(self.recent()[1]), OTHERS))
+        if traffic is None or not traffic.principal:
+            return warning
+        return shlex.quote(traffic.principal).join(warning.rsplit(_PRINCIPAL, 1))
 
     def gauges(self) -> Iterator[tuple[str, Mapping[str, str], float]]:
         """Yield the counters of the metrics."""

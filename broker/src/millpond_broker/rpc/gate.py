@@ -320,6 +320,12 @@ def sees_cluster() -> bool:
     return call_gate is None or call_gate.caller.decide(Operation.VIEW, CLUSTER).allowed
 
 
+def is_administrator() -> bool:
+    """Whether security is enabled, and the caller may administer the cluster."""
+    call_gate = gate()
+    return call_gate is not None and call_gate.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
+
+
 def sees_group(group: str) -> bool:
     """Whether the caller may see this group."""
     call_gate = gate()

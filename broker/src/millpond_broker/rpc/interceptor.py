@@ -94,7 +94,7 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
                 tenant=tenant,
                 trace_parent=trace_parent,
                 method=method,
-                traffic=stack.enter_context(broker.metrics.client_load.call(client_id)),
+                traffic=stack.enter_context(broker.metrics.client_load.call(client_id, principal.name)),
             )
             if isinstance(request, bytes):
                 request_context.traffic.bytes_in += len(request)

@@ -32,6 +32,7 @@ from millpond_broker.rpc.convert import cluster_metadata, truncate_text
 from millpond_broker.rpc.gate import (
     check_visible,
     gate,
+    is_administrator,
     meter,
     prefix_of_caller,
     sees_cluster,
@@ -185,7 +186,10 @@ class MetadataService:
                 )
                 is_warning = is_stream_limit or kind in _WARNING_KINDS
                 listed = cluster.warnings if is_warning else cluster.troubles
-                listed.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
+                # Only administrators may list tokens and users, so only they are told the principal.
+                names_principal = kind is HealthProblemKind.OVERLOADED and is_administrator()
+                shown = self._broker.metrics.client_load.with_principal(text) if names_principal else text
+                listed.add(kind=kind.value, partitions=partitions, text=truncate_text(shown))
         return cluster
 
     def _cluster_message(

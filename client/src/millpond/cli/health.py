@@ -463,8 +463,9 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     "overloaded": (
         "overloaded",
         (
-            "find the busiest client: millpond cluster clients{b}. If it leads most partitions, spread them:"
-            " millpond cluster rebalance{b}. If its CPU is below 80%, look for a CPU limit or other programs"
+            "compare the clients: millpond cluster clients{b}. If a broker leads most partitions, spread"
+            " them: millpond cluster rebalance{b}. With high lag below 80% CPU, look for a CPU limit or other"
+            " programs"
         ),
     ),
     "losing_ground": (
@@ -570,6 +571,8 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
 than the broker itself does. For `election_in_doubt`, the leader may have all records. An `overloaded` broker
 still serves. The others warn of something that has not happened yet.
 """
+_KINDS_WITH_ADVICE: Final = ("overloaded", "limit_near")
+"""The kinds whose texts may have advice after their first sentence. It is printed once for all brokers."""
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
 """A prefix that is cut from a broker's text, since the problem's heading says the same. Behind mapped ports
 every broker reports it, and only the rest of the text differs.
@@ -579,14 +582,20 @@ every broker reports it, and only the rest of the text differs.
 def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
     """Report the health problems of the brokers by kind."""
     found: dict[str, list[str]] = {}
+    advice: dict[str, list[str]] = {}
     for broker, health_problems in sorted(status.troubles.items()):
         for health_problem in health_problems:
             if health_problem.kind != _DUPLICATE_KIND:
                 text = health_problem.text.removeprefix(_SAID_BY_THE_HEADING)
+                if health_problem.kind in _KINDS_WITH_ADVICE and ". " in text:
+                    text, rest = text.split(". ", 1)
+                    advice.setdefault(health_problem.kind, []).append(rest)
                 found.setdefault(health_problem.kind, []).append(f"broker {broker}: {text}")
     for kind, told in found.items():
         says, do = _HEALTH_PROBLEM_TEXTS.get(kind, ("with a problem", "see the log of that broker"))
         says = f"{counted(len(told), 'broker')} {says}"
+        if kind in advice:
+            do = ". ".join([*dict.fromkeys(advice[kind][:NAMED_MAX]), f"Otherwise, {do}"])
         named = tuple(told[:NAMED_MAX])
         harmful = kind not in _POSSIBLY_HARMLESS_KINDS
         yield Problem(name=kind, count=len(told), says=says, do=do, first=named, harmful=harmful)

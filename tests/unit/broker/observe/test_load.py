@@ -23,7 +23,7 @@ def test_only_sustained_lag_is_overload_even_at_full_cpu(lags: list[float], is_o
     load = ProcessLoad()
     for lag in lags:
         load.sample(lag, 1.0)
-    assert load.is_overloaded == bool(load.describe_overload(ClientLoad())) == is_overloaded
+    assert load.is_overloaded == bool(load.describe_overload(ClientLoad(), is_secured=False)) == is_overloaded
 
 
 @pytest.mark.parametrize(
@@ -101,9 +101,19 @@ def test_the_warning_names_the_busiest_client_and_readers_count_by_deliveries(
     clients.sample(1)
     for _ in range(10):
         process.sample(0.2, 1.0)
-    warning = process.describe_overload(clients)
+    warning = process.describe_overload(clients, is_secured=True)
     assert repr(busiest) in warning
     assert f"millpond quota set PRINCIPAL {quota}=" in warning
+    assert "quota set" not in process.describe_overload(clients, is_secured=False)
+
+
+@pytest.mark.parametrize(("other", "named"), [("shop", "shop"), ("billing", "PRINCIPAL")])
+def test_the_principal_is_named_only_if_no_other_uses_the_client_id(other: str, named: str) -> None:
+    clients = ClientLoad()
+    clients.sample(0)
+    with clients.call("web", "shop"), clients.call("web", other), clients.call("web", "shop"):
+        clients.sample(1)
+        assert clients.with_principal("quota set PRINCIPAL") == f"quota set {named}"
 
 
 def test_a_client_that_calls_itself_others_adds_no_second_series() -> None:

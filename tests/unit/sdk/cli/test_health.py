@@ -149,6 +149,14 @@ def test_only_brokers_that_are_down_are_to_be_started(
     assert "start " not in advice(TimedOut("late"))
 
 
+@pytest.mark.parametrize("kind", ["overloaded", "limit_near"])
+def test_advice_that_several_brokers_give_is_printed_once(kind: str) -> None:
+    troubles = {broker: (Trouble(kind, f"at {broker}0%. Restart 'web'", 0),) for broker in (1, 2)}
+    (problem,) = problems_of(replace(told(THREE, topic(WELL)), troubles=troubles))
+    assert problem.first == ("broker 1: at 10%", "broker 2: at 20%")
+    assert (problem.do.count("'web'"), problem.harmful) == (1, False)
+
+
 def test_health_problems_that_brokers_report_are_problems_of_the_cluster() -> None:
     full = Trouble("disk_full", "the disk is full: no space left for /data", 0)
     few, newer = Trouble("too_few_in_sync", "too few (t-0)", 1), Trouble("of_a_newer_broker", "odd", 0)

@@ -44,13 +44,17 @@ def uses_of_access(image: MetadataImage, now_ms: int) -> Iterator[Use]:
     yield Use("rules", len(access.rights.rules), RULES_MAX)
 
 
-def uses_of_streams(client_ids: Sequence[str], streams_max: int) -> Iterator[Use]:
-    """Yield the use of the limit on streams, with the client that holds the most. There is one ID for each
-    open stream.
+def near_stream_limit(client_ids: Sequence[str], streams_max: int) -> str:
+    """Name the client with the most streams if their limit is nearly used, or return "". There is one ID for
+    each open stream.
     """
-    for client_id, held in Counter(client_ids).most_common(1):
-        what = f"limits.streams_max, of which client {client_id!r:.100} holds {held:,}"
-        yield Use(what, len(client_ids), streams_max)
+    if len(client_ids) < WARNING * streams_max:
+        return ""
+    ((client_id, held),) = Counter(client_ids).most_common(1)
+    return (
+        f"{len(client_ids):,} of {streams_max:,} streams (limits.streams_max); client {client_id!r:.100}"
+        f" holds {held:,}. If it leaks producers, restart it, and share one producer per process"
+    )
 
 
 def near_limits(uses: Iterable[Use]) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import print_table
+from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 
 if TYPE_CHECKING:
@@ -70,10 +70,12 @@ def set_quota(common: CommonOptions, subject: str, limits: dict[str, Any]) -> No
       millpond quota set tenant:acme topics=50
     """
 
-    async def work(client: Client) -> None:
+    async def work(client: Client) -> bool | None:
         await client.admin.set_quota(subject, **limits)
+        return (await client.admin.identify()).secured
 
-    with_client(common, work)
+    if with_client(common, work) is False:  # None: the broker is too old to tell
+        say("millpond: quotas have no effect while security is disabled (security.required)")
     if common.as_objects:
         common.print_object({"subject": subject, **limits})
     else:

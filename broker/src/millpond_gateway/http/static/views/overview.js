@@ -27,11 +27,14 @@ function Text({ item }) {
 }
 const keyOf = (item) => JSON.stringify([item.kind, item.severity, item.topic, item.group, item.task, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause]);
 
+// A broker's text is bounded and ends with its advice, so it is not cut off.
+const Cause = ({ item }) => item.kind === "broker_trouble" ? html`<span class="whole">${item.cause}</span>` : item.cause;
+
 const Findings = ({ items }) => html`
   <ul class="attention">
     ${items.map((item) => html`
       <li key=${keyOf(item)}><${Severity} item=${item} /><div>
-        <${Text} item=${item} /><small title=${item.cause}>${item.cause}</small><${Effects} item=${item} />
+        <${Text} item=${item} /><small title=${item.cause}><${Cause} item=${item} /></small><${Effects} item=${item} />
       </div></li>`)}
   </ul>`;
 
@@ -42,7 +45,7 @@ const Effects = ({ item: { kind, effects } }) => effects.length > 0 && html`
 const ATTENTION = [
   { label: "Severity", cell: (item) => html`<${Severity} item=${item} />` },
   { label: "Problem", cell: (item) => html`<${Text} item=${item} /><${Effects} item=${item} />` },
-  { label: "Cause", wide: true, cell: (item) => item.cause },
+  { label: "Cause", wide: true, cell: (item) => html`<${Cause} item=${item} />` },
 ];
 
 // An empty list may be five seconds old, or older after a failed refresh. The load is live.
