@@ -174,7 +174,7 @@ class ProduceSession:
 
     async def room(self) -> None:
         """Append the rest of the last message, and wait until the next message may be read."""
-        while self._is_held_back():  # the stall may end without any result for this stream
+        while self._is_held_back():  # noqa: ASYNC110 - no event tells this stream that the stall is over
             await asyncio.sleep(self._backlog.window.target_seconds)
         while self._turn_bytes and not self._take_turn():
             self._has_room = asyncio.Event()
