@@ -43,12 +43,12 @@ class BulkQueue:
     """The streams that wait for a turn, each at most once.
 
     note_wait: called with the seconds that a stream has waited behind others.
-    seconds_closed: returns 0 if a turn may start now. Otherwise it is asked again after that many seconds, or
-        on a call of `advance`.
+    seconds_closed: gets the bytes of the current slice, and returns 0 if another turn may start now.
+        Otherwise it is asked again after that many seconds, or on a call of `advance`.
     """
 
     def __init__(
-        self, note_wait: Callable[[float], None], seconds_closed: Callable[[], float] = lambda: 0.0
+        self, note_wait: Callable[[float], None], seconds_closed: Callable[[int], float] = lambda _: 0.0
     ) -> None:
         self._note_wait = note_wait
         self._seconds_closed = seconds_closed
@@ -92,7 +92,7 @@ class BulkQueue:
             self._timer.cancel()
             self._timer = None
         while self._waiting and self._slice_bytes < SLICE_BYTES:
-            if seconds := self._seconds_closed():
+            if seconds := self._seconds_closed(self._slice_bytes):
                 self._timer = loop.call_later(seconds, self.advance)
                 return
             start, _, size_bytes, arrived_at, ticket = heapq.heappop(self._waiting)

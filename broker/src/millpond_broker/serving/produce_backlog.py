@@ -55,8 +55,8 @@ class Backlog:
         """Whether another batch may be accepted."""
         return self.unanswered_bytes < self.limits.total_bytes_max
 
-    def _seconds_closed_to_bulk(self) -> float:
-        if self.has_room and self.window.has_room(self._clock.monotonic()):
+    def _seconds_closed_to_bulk(self, slice_bytes: int) -> float:
+        if self.has_room and self.window.has_room(self._clock.monotonic(), slice_bytes):
             return 0.0
         return self.window.stalled_seconds / 2  # a partition that stalls makes room without any event
 

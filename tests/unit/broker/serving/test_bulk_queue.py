@@ -51,7 +51,7 @@ async def test_the_event_loop_runs_without_bulk_work_between_two_slices():
 
 async def test_a_stream_with_rare_bulk_work_goes_ahead_and_one_that_left_gets_no_turn():
     order, closed = [], [0.0]
-    queue = BulkQueue(lambda _: None, lambda: closed[0])
+    queue = BulkQueue(lambda _: None, lambda _: closed[0])
     busy, gone, rare = (Ticket(lambda name=name: order.append(name)) for name in ("busy", "gone", "rare"))
     assert queue.take_turn(busy, BULK_BYTES)
     closed[0] = 3600.0
@@ -65,7 +65,7 @@ async def test_a_stream_with_rare_bulk_work_goes_ahead_and_one_that_left_gets_no
 
 async def test_only_waits_behind_other_streams_are_reported():
     waits, closed = [], [0.001]
-    queue = BulkQueue(waits.append, lambda: closed[0])
+    queue = BulkQueue(waits.append, lambda _: closed[0])
     first, second = asyncio.Event(), asyncio.Event()
     queue.take_turn(Ticket(first.set), BULK_BYTES)
     queue.take_turn(Ticket(second.set), BULK_BYTES)

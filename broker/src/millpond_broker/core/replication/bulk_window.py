@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 WINDOW_BYTES_MIN: Final = 1 << 20
 """The smallest window. While any of it is free, one more request of any size is admitted."""
 QUEUE_SECONDS_MIN: Final = 0.015
-"""The window grows until writes queue for one base latency, or for this long if that is more."""
+"""The window grows until writes queue for half the base latency, or for this long if that is more."""
 PROBES: Final = 5
 """The base latency is the lowest of this many measurements."""
 PROBE_SECONDS_MIN: Final = 0.25
@@ -61,7 +61,7 @@ class BulkWindow:
     @property
     def target_seconds(self) -> float:
         """The latency of a write when the window has the right size."""
-        return self._base_seconds + max(self._base_seconds, QUEUE_SECONDS_MIN)
+        return self._base_seconds + max(self._base_seconds / 2, QUEUE_SECONDS_MIN)
 
     @property
     def stalled_seconds(self) -> float:
@@ -75,14 +75,15 @@ class BulkWindow:
         oldest = next(iter(pending.writes.values()))
         return now - oldest.admitted_at >= self.stalled_seconds
 
-    def has_room(self, now: float) -> bool:
-        """Whether another request may be admitted."""
+    def has_room(self, now: float, admitted_bytes: int = 0) -> bool:
+        """Whether another request may be admitted, after `admitted_bytes` that may not be added yet."""
         self._used_bytes = sum(
             pending.size_bytes for key, pending in self._partitions.items() if not self.is_stalled(key, now)
         )
-        is_full = self._used_bytes >= self.limit_bytes
+        used_bytes = self._used_bytes + admitted_bytes
+        is_full = used_bytes >= self.limit_bytes
         self._was_full |= is_full
-        is_draining = self._was_full and now >= self._next_probe_at and self._used_bytes > 0
+        is_draining = self._was_full and now >= self._next_probe_at and used_bytes > 0
         return not (is_full or is_draining)
 
     def add(self, partition: Hashable, write: Hashable, size_bytes: int, now: float) -> None:

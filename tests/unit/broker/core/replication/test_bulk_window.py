@@ -37,7 +37,7 @@ def test_the_window_follows_the_delay_of_disks_and_links(first, later):
     share, latency = run(lambda now: first if now < 2 else later)
     assert share > 0.93
     base = later + WRITE_BYTES / RATE
-    assert latency <= 1.1 * (base + max(base, QUEUE_SECONDS_MIN))
+    assert latency <= 1.1 * (base + max(base / 2, QUEUE_SECONDS_MIN))
 
 
 def test_a_stalled_partition_stops_counting_and_does_not_change_the_window():
