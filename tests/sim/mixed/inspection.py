@@ -13,6 +13,7 @@ from typing import Final
 from millpond.client import Client
 from millpond.wire.batch import decode_batch
 from millpond.wire.header import Attributes
+from millpond_broker.storage.inventory import OFFSETS_AHEAD
 from millpond_broker.storage.scan import LogDamaged
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import Phase, Program, RunContext
@@ -68,7 +69,9 @@ class Inspector(Program):
         for found in (await client.admin.describe_group(group)).offsets:
             log = topic.logs[found.partition]
             left = [entry for entry in _visible(log) if entry.offset >= log.start]
-            if (found.committed or 0) >= log.start and found.lag_records != len(left):
+            # The offsets that a log skips after it has lost its end count as lag (`replication/gaps.py`).
+            counts_gap = len(left) + OFFSETS_AHEAD <= found.lag_records <= log.end - log.start
+            if (found.committed or 0) >= log.start and found.lag_records != len(left) and not counts_gap:
                 raise Anomaly("false-lag", f"{found}, and {len(left)} records are left")
 
     async def _read(self, client: Client, topic: Topic) -> None:
