@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 WINDOW_BYTES_MIN: Final = 1 << 20
 """The smallest window. While any of it is free, one more request of any size is admitted."""
-QUEUE_SECONDS_MIN: Final = 0.015
+QUEUE_SECONDS_MIN: Final = 0.03
 """The window grows until writes queue for half the base latency, or for this long if that is more."""
 PROBES: Final = 5
 """The base latency is the lowest of this many measurements."""
