@@ -97,7 +97,7 @@ def test_a_project_that_does_not_use_it_loads_nothing_of_it(project: pytest.Pyte
             ours = {name for name in sys.modules if name.startswith("millpond")}
             assert ours == {
                 "millpond", "millpond._lazy", "millpond.testing", "millpond.testing.plugin",
-                "millpond.wire", "millpond.wire.record",
+                "millpond.testing._environment", "millpond.wire", "millpond.wire.record",
             }
             assert not {"grpc", "google.protobuf", "crc32c", "http.client"} & set(sys.modules)
         """

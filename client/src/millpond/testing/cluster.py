@@ -193,9 +193,22 @@ class LocalCluster:
         return import_module("millpond.sync").connect(self.bootstrap, **self._with_credentials(options))
 
     def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Add this cluster's settings, so that the client does not use another's from the environment."""
         if self._is_encrypted:
             options = {"ca": self.ca, **options}
-        return options if {"token", "user"} & options.keys() else {"token": self.admin_token, **options}
+        elif not ("tls.certificate" in self._config or {"ca", "certificate", "key"} & options.keys()):
+            options = {"tls": False, **options}
+        if {"token", "token_file", "user"} & options.keys():
+            return options
+        return {"token": self.admin_token if self._config.get("security.required") else "", **options}
+
+    def _variables(self) -> dict[str, str | None]:
+        """Return the environment variables of a client. A token file yields to a test's `MILLPOND_TOKEN`."""
+        return {
+            "MILLPOND_BOOTSTRAP": self.bootstrap,
+            "MILLPOND_CA": self.ca,
+            "MILLPOND_TOKEN_FILE": str(self._token_file(1)) if self._has_admin_token else None,
+        }
 
     # --- controlling brokers --------------------------------------------------------------------------
 

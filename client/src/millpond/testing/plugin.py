@@ -15,12 +15,19 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from millpond.testing._environment import ClusterEnvironment
+
 if TYPE_CHECKING:
     from millpond.testing.cluster import LocalCluster
     from millpond.testing.tasks import TasksInMemory
 
 _NAME_CHARACTERS_MAX = 100
 """The most characters of a test's name in a topic's name. 249 are allowed, but would be unreadable."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Point clients without an address at `millpond_cluster` in the tests that use it."""
+    config.pluginmanager.register(ClusterEnvironment())
 
 
 def pytest_unconfigure() -> None:
@@ -32,6 +39,9 @@ def pytest_unconfigure() -> None:
 @pytest.fixture(scope="session")
 def millpond_cluster() -> Iterator[LocalCluster]:
     """A single-broker `millpond.testing.LocalCluster` shared by all tests in the session.
+
+    In tests and fixtures that use it, `millpond.connect()` connects to this cluster: its address,
+    credentials and TLS settings replace those that pytest inherited from the environment.
 
     Its data is removed when the session ends. Use `millpond_topic` for topic names. Tests that kill or
     restart brokers should create their own `LocalCluster`. To configure this cluster, define a fixture with
