@@ -29,6 +29,7 @@ from millpond_broker.access.identity import Identity
 from millpond_broker.access.issuers import KeyFetcher
 from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
+from millpond_broker.cluster.duplicates import Duplicates
 from millpond_broker.cluster.event_recorder import EventRecorder
 from millpond_broker.cluster.feature_level import check_hold, record_before_append, record_rises
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
@@ -331,6 +332,7 @@ class Broker:
                 ),
                 tasks.create_task(self._check_health(partitions), name="health checks"),
                 tasks.create_task(parts.disks.run(), name="slow disks"),
+                tasks.create_task(parts.duplicates.run(), name="duplicates"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
                     record_rises(self._files, parts.directory, member.metadata, self._disk),
@@ -420,6 +422,7 @@ class Broker:
         decisions = Decisions(controller.why_fenced, partitions.why_left_isr)
         self._events = EventRecorder(metadata, broker_id, incarnation, clock, decisions)
         metadata.subscribe(self._events.follow)
+        peer_requests.duplicates = duplicates = Duplicates(metadata, clock, self.health_monitor, self._events)
         feed = Feed(metadata.image)
         metadata.subscribe(feed.publish)
         end_following = metadata.subscribe(partitions.follow)
@@ -444,7 +447,15 @@ class Broker:
         self._features = features = self._make_features(metadata, partitions)
         peer_requests.serve_features(features.answer)
         return _Parts(
-            partitions, controller, member, peer_requests, end_following, features, disks, directory
+            partitions,
+            controller,
+            member,
+            peer_requests,
+            end_following,
+            features,
+            disks,
+            directory,
+            duplicates,
         )
 
     def _room(self) -> Room | None:
@@ -897,6 +908,7 @@ class _Parts:
     features: Features
     disks: SlowDisks
     directory: DataDirectory
+    duplicates: Duplicates
 
 
 def _admin_token(options: BrokerOptions, clock: Clock) -> AdminToken:

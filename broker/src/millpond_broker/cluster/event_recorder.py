@@ -36,6 +36,8 @@ class EventRecorder:
         self, metadata: Metadata, broker_id: int, incarnation: bytes, clock: Clock, decisions: Decisions
     ) -> None:
         self.buffer: Final = EventBuffer()
+        self.pending: Final[list[Event]] = []
+        """The warnings that wait for an index."""
         self._metadata = metadata
         self._broker_id = broker_id
         self._incarnation = incarnation
@@ -46,6 +48,12 @@ class EventRecorder:
         """Whether the changes are happening now. After a start, a broker first replays older ones."""
         self._elections = Counter[str](dict.fromkeys(_COMMON_ELECTIONS, 0))
         self._isr_changes = Counter[tuple[str, int | None, str]]()
+
+    def add_warning(self, kind: str, broker: int, addresses: tuple[str, ...]) -> None:
+        """Record an event that no command causes, at the next index without other events. Clients have
+        already read the earlier indexes, and take all events of one index from one broker.
+        """
+        self.pending.append(Event(0, self._clock.now_ms(), kind, "", broker, (), True, addresses))
 
     def follow(self, image: MetadataImage) -> None:
         """Record the changes since the previous image."""
@@ -67,6 +75,9 @@ class EventRecorder:
                 for each in added if is_decider else ():
                     self._count(each, change.before)
         if self._is_live:
+            if not events:
+                events = [each._replace(index=image.version) for each in self.pending]
+                self.pending.clear()
             self.buffer.add(after_index, image.version, events)
         self._is_live |= self._metadata.has_caught_up
         for each in events:
@@ -118,7 +129,7 @@ def _log_event(each: Event, level: int) -> None:
         if partitions:
             topics = Counter(change.topic for change in partitions)
             summary = {"partitions": len(partitions), "topics": dict(islice(topics.items(), TOPICS_MAX))}
-        message = describe(kind, reason, broker, partitions, len(partitions))
+        message = describe(kind, reason, broker, partitions, len(partitions), addresses=each.addresses)
         event(_log, level, kind, message=message, **fields, **summary)
     level = logging.DEBUG if is_summarized else level
     for change in partitions if _log.isEnabledFor(level) else ():

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, UnsupportedFormat
+from millpond_broker.cluster.duplicates import DUPLICATE
 from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.core.backoff import Backoff
@@ -142,9 +143,8 @@ class Membership:
             except (BrokerNotReady, OperationTimeout) as error:
                 if str(error) != logged_reason:
                     logged_reason = str(error)
-                    event(
-                        _log, logging.INFO, "not_registered_yet", broker=self.broker_id, reason=logged_reason
-                    )
+                    level = logging.WARNING if DUPLICATE in logged_reason else logging.INFO
+                    event(_log, level, "not_registered_yet", broker=self.broker_id, reason=logged_reason)
                 await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
             except UnsupportedFormat:
                 # Try again only if the plain form was chosen from an outdated image. That happens because a

@@ -8,12 +8,18 @@ the parts over, and connects `me`, `admit` and `serve` to the port for other bro
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
+from millpond.wire.errors import MillpondError
 from millpond_broker.cluster.controller import Controller
+from millpond_broker.cluster.duplicates import Duplicates
 from millpond_broker.cluster.new_disk import answer_new_disk, has_new_disk
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
+from millpond_broker.core.metadata.commands import Barrier, RegisterBroker
+from millpond_broker.core.metadata.outcomes import NotApplied, Ok
+from millpond_broker.core.metadata.results import Applied
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import (
     BootstrapQuery,
@@ -78,6 +84,7 @@ class PeerRequests:
         self._lag_reader: LagReader | None = None
         self._partitions: ReplicaManager | None = None
         self._has_left = False
+        self.duplicates: Duplicates | None = None
 
     def follow(
         self, metadata: Metadata, controller: Controller, partitions: ReplicaManager | None = None
@@ -184,7 +191,7 @@ class PeerRequests:
         # All that is left is a `Propose`.
         if question.envelope.proposer != peer.incarnation:
             return Failed("the proposal belongs to another broker")
-        return self._propose(self._metadata, question)
+        return self._propose(self._metadata, peer, question)
 
     async def _bootstrap(self, answer: AnswerBootstrap, peer: Peer, question: BootstrapQuery) -> Reply:
         """Answer a broker that has no metadata. `answer` gives the ordinary reply."""
@@ -227,6 +234,16 @@ class PeerRequests:
             return Failed("this broker has no partitions")
         return LagReply(tuple(await self._lag_reader.lags_at(question.positions)))
 
-    async def _propose(self, metadata: Metadata, question: Propose) -> Proposed:
+    async def _propose(self, metadata: Metadata, peer: Peer, question: Propose) -> Proposed:
+        command = question.envelope.command
+        if isinstance(command, RegisterBroker) and self.duplicates is not None:
+            duplicate = self.duplicates.note_attempt(command)
+            if duplicate:  # it would be rejected anyway; this way, its log shows both addresses
+                return Proposed(NotApplied(duplicate), metadata.log.leader)
+        if isinstance(command, Barrier) and peer.broker_id == metadata.log.leader:
+            # A duplicate of the controller cannot connect to it, and needs a barrier before it registers.
+            with suppress(MillpondError):
+                await metadata.propose(command, question.timeout_ms / 1000)
+                return Proposed(Ok(metadata.image.version, Applied()), metadata.log.leader)
         outcome = await metadata.log.propose_for(question.envelope, question.timeout_ms / 1000)
         return Proposed(outcome, metadata.log.leader)

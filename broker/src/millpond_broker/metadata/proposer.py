@@ -26,6 +26,7 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage, may_have_forgotten
 from millpond_broker.core.metadata.commands import Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
+from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.metadata.acting import acting_since
 from millpond_broker.metadata.command_codec import CommandTooLarge
@@ -117,8 +118,13 @@ class Metadata:
             await self._client.close()
 
     def controller_elsewhere(self) -> Target | None:
-        """Return the leader of the voters with its address; None if it is this broker or not known."""
+        """Return the leader of the voters with its address; None if it is this broker or not known.
+
+        If another process leads under this broker's ID, return another voter, which reports the duplicate.
+        """
         leader = self.log.leader
+        if leader == self._broker_id and not self.log.term and not self.has_caught_up:
+            leader = min(running(self.image).intersection(self.image.voters) - {leader}, default=None)
         if leader is None or leader == self._broker_id:
             return None
         address = self.address_of(leader)

@@ -16,6 +16,7 @@ MESSAGES: Final[Mapping[str, str]] = {
     "few_connections": "The open file limit restricts how many clients can connect; raise it with ulimit -n.",
     "not_protected": "A port that other machines can reach lacks authentication or encryption.",
     "not_ready": "The broker is no longer ready to serve clients.",
+    "not_registered_yet": "The broker cannot register with the cluster yet; it keeps trying.",
     "streams_left": "Some client streams did not finish within the stop timeout, so the broker stops without"
     " them.",
     "trouble": "The broker has detected a health problem, which the reason field describes.",

@@ -53,6 +53,7 @@ DOUBT_CHECKS: Final = 3600
 election has lost no records."""
 _WARNINGS: Final = (
     HealthProblemKind.ELECTION_IN_DOUBT,
+    HealthProblemKind.DUPLICATE_BROKER,
     HealthProblemKind.OVERLOADED,
     HealthProblemKind.LOSING_GROUND,
     HealthProblemKind.DISK_LOW,

@@ -186,6 +186,8 @@ class MetadataService:
                 )
                 is_warning = is_stream_limit or kind in _WARNING_KINDS
                 listed = cluster.warnings if is_warning else cluster.troubles
+                if kind is HealthProblemKind.DUPLICATE_BROKER:
+                    listed = cluster.notices
                 # Only administrators may list tokens and users, so only they are told the principal.
                 names_principal = kind is HealthProblemKind.OVERLOADED and is_administrator()
                 shown = self._broker.metrics.client_load.with_principal(text) if names_principal else text

@@ -33,6 +33,7 @@ ALIKE_MAX: Final = 3
 """How many findings of one kind are listed one by one. More are folded into one."""
 _MILD_HEALTH_PROBLEMS: Final = (
     "disk_low",
+    "duplicate_broker",
     "overloaded",
     "losing_ground",
     "queue_unattended",

@@ -306,7 +306,10 @@ type ClusterMetadata struct {
 	CurrentFeatureLevel uint32 `protobuf:"varint,16,opt,name=current_feature_level,json=currentFeatureLevel,proto3" json:"current_feature_level,omitempty"`
 	// Additional problems of the responding broker, which do not make the cluster unhealthy. They are not in
 	// `troubles`, because older clients treat every unknown kind as a failure.
-	Warnings      []*Trouble `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Warnings []*Trouble `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	// Like `warnings`, for newer kinds. Clients that read `warnings` but not this field also treat an unknown
+	// kind in `warnings` as a failure.
+	Notices       []*Trouble `protobuf:"bytes,18,rep,name=notices,proto3" json:"notices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -456,6 +459,13 @@ func (x *ClusterMetadata) GetCurrentFeatureLevel() uint32 {
 func (x *ClusterMetadata) GetWarnings() []*Trouble {
 	if x != nil {
 		return x.Warnings
+	}
+	return nil
+}
+
+func (x *ClusterMetadata) GetNotices() []*Trouble {
+	if x != nil {
+		return x.Notices
 	}
 	return nil
 }
@@ -914,7 +924,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x0fDescribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"'\n" +
 	"\fWatchRequest\x12\x17\n" +
-	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\x98\x05\n" +
+	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xc8\x05\n" +
 	"\x0fClusterMetadata\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -936,7 +946,8 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\x12.\n" +
 	"\x13exact_feature_level\x18\x0f \x01(\rR\x11exactFeatureLevel\x122\n" +
 	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevel\x120\n" +
-	"\bwarnings\x18\x11 \x03(\v2\x14.millpond.v1.TroubleR\bwarnings\"Q\n" +
+	"\bwarnings\x18\x11 \x03(\v2\x14.millpond.v1.TroubleR\bwarnings\x12.\n" +
+	"\anotices\x18\x12 \x03(\v2\x14.millpond.v1.TroubleR\anotices\"Q\n" +
 	"\aTrouble\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1e\n" +
@@ -1023,21 +1034,22 @@ var file_millpond_v1_metadata_proto_depIdxs = []int32{
 	9,  // 1: millpond.v1.ClusterMetadata.topics:type_name -> millpond.v1.Topic
 	6,  // 2: millpond.v1.ClusterMetadata.troubles:type_name -> millpond.v1.Trouble
 	6,  // 3: millpond.v1.ClusterMetadata.warnings:type_name -> millpond.v1.Trouble
-	5,  // 4: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
-	0,  // 5: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
-	10, // 6: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
-	11, // 7: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
-	3,  // 8: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
-	4,  // 9: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
-	1,  // 10: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
-	5,  // 11: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
-	7,  // 12: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
-	2,  // 13: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
-	11, // [11:14] is the sub-list for method output_type
-	8,  // [8:11] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	6,  // 4: millpond.v1.ClusterMetadata.notices:type_name -> millpond.v1.Trouble
+	5,  // 5: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
+	0,  // 6: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
+	10, // 7: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
+	11, // 8: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
+	3,  // 9: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
+	4,  // 10: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
+	1,  // 11: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
+	5,  // 12: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
+	7,  // 13: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
+	2,  // 14: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
+	12, // [12:15] is the sub-list for method output_type
+	9,  // [9:12] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_metadata_proto_init() }

@@ -69,5 +69,7 @@ def _lines(event: ClusterEvent, *, lists_all: bool) -> list[str]:
     head = f"{time:<23}  {event.kind:<18}  "
     if not lists_all:
         return [head + event.message]
-    summary = describe(event.kind, event.reason, event.broker, (), event.partition_count)
+    summary = describe(
+        event.kind, event.reason, event.broker, (), event.partition_count, addresses=event.addresses
+    )
     return [head + summary, *(f"    {describe_change(event.kind, each)}" for each in event.partitions)]

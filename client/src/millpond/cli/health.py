@@ -529,6 +529,10 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         "that cannot be reached at the address that they advertise",
         "correct broker.advertise in their configuration: clients are sent there",
     ),
+    "duplicate_broker": (
+        "warning of a duplicate broker",
+        'stop the process that runs on the copy; see "Two processes claim one broker" in the runbook',
+    ),
     "certificate": (
         "whose certificate has to be replaced",
         "renew it (millpond init --renew --install, or millpond cert); brokers notice that by themselves",
@@ -556,6 +560,7 @@ _DUPLICATE_KIND: Final = "too_few_in_sync"
 _POSSIBLY_HARMLESS_KINDS: Final = (
     "address_unreachable",
     "election_in_doubt",
+    "duplicate_broker",
     "overloaded",
     "losing_ground",
     "disk_low",
@@ -569,7 +574,7 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
 )
 """The kinds that do not make the cluster unhealthy. For `address_unreachable`, clients may use another route
 than the broker itself does. For `election_in_doubt`, the leader may have all records. An `overloaded` broker
-still serves. The others warn of something that has not happened yet.
+still serves, and a `duplicate_broker` is locked out. The others warn of something that has not happened yet.
 """
 _KINDS_WITH_ADVICE: Final = ("overloaded", "limit_near")
 """The kinds whose texts may have advice after their first sentence. It is printed once for all brokers."""

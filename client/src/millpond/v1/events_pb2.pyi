@@ -35,7 +35,7 @@ class IndexRange(_message.Message):
     def __init__(self, after: _Optional[int] = ..., through: _Optional[int] = ...) -> None: ...
 
 class ClusterEvent(_message.Message):
-    __slots__ = ("index", "time_ms", "kind", "reason", "broker", "partitions", "partition_count", "decided_here")
+    __slots__ = ("index", "time_ms", "kind", "reason", "broker", "partitions", "partition_count", "decided_here", "addresses")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -44,6 +44,7 @@ class ClusterEvent(_message.Message):
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_HERE_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     index: int
     time_ms: int
     kind: str
@@ -52,7 +53,8 @@ class ClusterEvent(_message.Message):
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionChange]
     partition_count: int
     decided_here: bool
-    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., broker: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionChange, _Mapping]]] = ..., partition_count: _Optional[int] = ..., decided_here: bool = ...) -> None: ...
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., broker: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionChange, _Mapping]]] = ..., partition_count: _Optional[int] = ..., decided_here: bool = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PartitionChange(_message.Message):
     __slots__ = ("topic", "partition", "old_leader", "new_leader", "old_isr", "new_isr", "old_replicas", "new_replicas")

@@ -18,6 +18,7 @@ _KINDS: Final = {
     "broker_stopping": "broker {broker} is shutting down",
     "broker_fenced": "broker {broker} was fenced",
     "broker_forgotten": "the data directory of broker {broker} was forgotten",
+    "duplicate_broker": "two processes claim broker {broker}",
     "controller_elected": "broker {broker} became the controller",
     "voter_added": "broker {broker} became a voter",
     "voter_removed": "broker {broker} is no longer a voter",
@@ -94,11 +95,20 @@ class ClusterEvent:
     """The partitions that changed, up to `partitions_max` of them."""
     partition_count: int = 0
     """How many partitions changed, including those beyond `partitions_max`."""
+    addresses: tuple[str, ...] = ()
+    """For `"duplicate_broker"`: the address of the registered process, then of the one that is locked out."""
 
     @property
     def message(self) -> str:
         """A one-line description."""
-        return describe(self.kind, self.reason, self.broker, self.partitions, self.partition_count)
+        return describe(
+            self.kind,
+            self.reason,
+            self.broker,
+            self.partitions,
+            self.partition_count,
+            addresses=self.addresses,
+        )
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
@@ -106,11 +116,19 @@ class ClusterEvent:
 
 
 def describe(
-    kind: str, reason: str, broker: int | None, partitions: Sequence[PartitionChange], count: int
+    kind: str,
+    reason: str,
+    broker: int | None,
+    partitions: Sequence[PartitionChange],
+    count: int,
+    *,
+    addresses: Sequence[str] = (),
 ) -> str:
     """Describe an event in one line. `count` includes the partitions that are not listed."""
     noun = "1 partition" if count == 1 else f"{count:,} partitions"
     text = _KINDS[kind].format(broker=broker, partitions=noun) if kind in _KINDS else kind
+    if kind == "duplicate_broker":
+        text += " ({} is registered, {} is locked out)".format(*addresses)
     if reason in _REASONS:
         why = (
             _REASONS[reason].replace("broker {broker}", "it") if kind.startswith("isr") else _REASONS[reason]

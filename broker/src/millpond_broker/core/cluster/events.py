@@ -39,6 +39,7 @@ class Event(NamedTuple):
     broker: int | None
     partitions: tuple[PartitionChange, ...]
     decided_here: bool
+    addresses: tuple[str, ...] = ()
 
 
 class Decisions(NamedTuple):

@@ -36,6 +36,7 @@ class HealthProblemKind(enum.StrEnum):
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
+    DUPLICATE_BROKER = "duplicate_broker"
     OVERLOADED = "overloaded"
     LOSING_GROUND = "losing_ground"
     DISK_LOW = "disk_low"
@@ -86,6 +87,7 @@ _DESCRIPTIONS: Final[Mapping[HealthProblemKind, str]] = MappingProxyType(
         HealthProblemKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         HealthProblemKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         HealthProblemKind.CERTIFICATE: "the certificate needs attention",
+        HealthProblemKind.DUPLICATE_BROKER: "a copy of a data directory is running",
         HealthProblemKind.OVERLOADED: "requests are delayed",
         HealthProblemKind.LOSING_GROUND: "replicas are copied more slowly than producers write",
         HealthProblemKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",

@@ -25,6 +25,7 @@ LASTING: Final = frozenset(
         HealthProblemKind.TOO_FEW_IN_SYNC,
         HealthProblemKind.ADDRESS_UNREACHABLE,
         HealthProblemKind.CERTIFICATE,
+        HealthProblemKind.DUPLICATE_BROKER,
         HealthProblemKind.OVERLOADED,
         HealthProblemKind.LOSING_GROUND,
         HealthProblemKind.DISK_LOW,

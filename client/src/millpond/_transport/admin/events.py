@@ -95,6 +95,7 @@ def _event(event: pb.ClusterEvent, time_ms: int) -> ClusterEvent:
         broker=event.broker or None,
         partitions=tuple(map(_partition_change, event.partitions)),
         partition_count=event.partition_count,
+        addresses=tuple(event.addresses),
     )
 
 

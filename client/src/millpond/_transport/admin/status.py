@@ -106,7 +106,7 @@ async def survey(
         {
             key: tuple(Trouble(each.kind, each.text, each.partitions) for each in listed)
             for key, answer in responses.items()
-            if (listed := (*answer.troubles, *answer.warnings))
+            if (listed := (*answer.troubles, *answer.warnings, *answer.notices))
         },
         feature_level_of(metadata) or None,
         tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),

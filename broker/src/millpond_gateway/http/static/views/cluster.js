@@ -3,6 +3,7 @@ import { Badge, count, duration, exactTime, href, html, Loaded, Notice, Stats, u
 
 const EVENT_TONES = {
   broker_fenced: "bad", partition_offline: "bad", isr_shrunk: "warn", broker_stopping: "warn", broker_joined: "good", isr_expanded: "good", gap: "gap quiet",
+  duplicate_broker: "warn",
 };
 
 export const BrokerState = ({ state }) => html`<${Badge} tone=${state === "running" ? "good" : "bad"}>${state.replace("_", " ")}<//>`;
