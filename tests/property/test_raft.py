@@ -10,7 +10,10 @@ import sys
 
 import pytest
 
+from millpond_broker.core.cluster.move import Move
+from millpond_broker.metadata.raft_log import RaftLog
 from tests.sim.raft.checker import check_flaps
+from tests.sim.raft.moves import MOVES_FROM
 from tests.sim.raft.mutants import MUTANTS, Mutant
 from tests.sim.raft.run import Group, Plan, run
 from tests.sim.raft.world import simulated
@@ -29,6 +32,29 @@ def test_acknowledged_records_survive_faults(seed: int) -> None:
     again = f"python -m tests.sim raft --seed {seed}"
     assert report.anomaly is None, f"{report.detail}\n{again}\n" + "\n".join(report.trace)
     assert report.acknowledged > 0, "it did something"
+
+
+@pytest.mark.parametrize("seed", range(MOVES_FROM, MOVES_FROM + 4))
+def test_voters_move_to_new_addresses_through_faults(seed: int) -> None:
+    report = run(Plan(seed, seconds=SECONDS))
+    assert report.anomaly is None, report.detail
+    assert report.counts["voter moved"] >= 3
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug"),
+    [
+        (Move, "new", property(lambda move: dict(move.configured))),
+        (Move, "is_recorded", lambda _move, _own: True),
+        (RaftLog, "delete_to", lambda _log, _index: None),
+    ],
+    ids=["all-configured-addresses", "ends-early", "keeps-the-earlier-log"],
+)
+@pytest.mark.planted
+def test_a_move_that_uses_an_earlier_address_is_found(owner, name, bug, monkeypatch, begin_search) -> None:
+    monkeypatch.setattr(owner, name, bug)
+    begin_search()
+    assert any(run(Plan(MOVES_FROM + seed)).anomaly == "earlier-address" for seed in range(60))
 
 
 @pytest.mark.parametrize("seed", FOUND_SEEDS)

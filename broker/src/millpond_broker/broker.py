@@ -348,6 +348,7 @@ class Broker:
             await until_stopped(stopping, member.join(registration, self.options.feature_level_hold))
             assert self._voters is not None, "it is made with the other parts"
             if not stopping.is_set():
+                owned.append(tasks.create_task(member.keep_addresses(registration), name="addresses"))
                 owned.append(tasks.create_task(self._voters.regain(), name="vote"))
                 if (me := member.registered()) is not None and me.regains_vote:
                     # The last task is the one that regains the vote.

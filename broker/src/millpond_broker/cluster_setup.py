@@ -14,6 +14,7 @@ from typing import Final
 
 from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions
 from millpond_broker.cluster.feature_level import record_before_append
+from millpond_broker.cluster.move import move_if_needed
 from millpond_broker.cluster.takeover import Alone, Takeover, end_takeover
 from millpond_broker.config import Config
 from millpond_broker.config.address import Address
@@ -91,8 +92,8 @@ class ClusterSetup:
         self._log: MemberLog | None = None
 
     async def open_metadata(self, directory: DataDirectory) -> MetadataLog:
-        """Create, join or take over a cluster if needed, and open its metadata log. Waits without limit until
-        there is a cluster.
+        """Create, join, move or take over a cluster if needed, and open its metadata log. Waits without
+        limit until there is a cluster.
         """
         files = self._files
         disk = self._disk
@@ -105,7 +106,7 @@ class ClusterSetup:
         await self._bootstrap.make_formatted(directory)
         record = await on_disk(disk, directory, lambda: read_cluster_record(files, directory.path))
 
-        async def open_voter(addresses: Mapping[int, str]) -> GroupMetadataLog:
+        async def open_voter(addresses: Mapping[int, str], *, is_moving: bool = False) -> GroupMetadataLog:
             return await GroupMetadataLog.open(
                 self._files,
                 directory.path,
@@ -117,9 +118,20 @@ class ClusterSetup:
                 configured=addresses,
                 address=self._advertise,
                 was_added=record is not None and record.added_as == self._broker_id,
+                is_moving=is_moving,
                 before_append=partial(record_before_append, files, directory),
             )
 
+        if self._advertise:
+            await move_if_needed(
+                files,
+                directory.path,
+                self._broker_id,
+                {**self._configured, self._broker_id: self._advertise},
+                streams=self.streams,
+                run_blocking=disk.run,
+                open_voter=partial(open_voter, is_moving=True),
+            )
         log = await MemberLog.open(
             MemberOptions(broker_id=self._broker_id, configured=self._configured),
             self._files,

@@ -30,6 +30,7 @@ _REASONS: Final = {
         "method AdminService/RemoveVoter",
         "command AddVoter",
         "command RemoveVoter",
+        "command MoveCluster",
     ),
     "a run ends with all its brokers on their own disks, so none leaves for good": (
         "method AdminService/SetLeaving",

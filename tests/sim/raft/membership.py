@@ -61,7 +61,7 @@ class Replacer:
         new_id = max(self.world.hosts) + 1
         self.world.add(self._make_host(new_id))
         self.world.start(new_id)
-        changes: list[Command] = [RemoveVoter(host.host_id), AddVoter(record_of(new_id))]
+        changes: list[Command] = [RemoveVoter(host.host_id), AddVoter(record_of(new_id, self.world.site))]
         if self._random.random() < 0.3:
             changes.reverse()
         self._next(changes, host)

@@ -12,6 +12,7 @@ from millpond_broker.metadata.raft.voter import VoterOptions
 from tests.sim.raft.checker import Anomaly
 from tests.sim.raft.judge import SMALL_BYTES, Judge
 from tests.sim.raft.membership import Replacer
+from tests.sim.raft.moves import MOVES_FROM, plan_moves
 from tests.sim.raft.nemesis import DEATHS, DISKS, MEMBERSHIP, NETWORK, PROCESSES, Mix, Nemesis, mix_of
 from tests.sim.raft.report import HEAL_SECONDS, RUN_SECONDS, Report
 from tests.sim.raft.voters import OPTIONS, VoterHost, VoterProcess, record_of
@@ -88,7 +89,8 @@ class Group:
         self.judge.final({p.host.host_id: p.voter.image for p in self._members()})
 
     def _host(self, host_id: int, initial_voters: list[int] | None) -> VoterHost:
-        known = {other: record_of(other).address for other in self.world.hosts or self.initial_voters}
+        others = self.world.hosts or self.initial_voters
+        known = {other: record_of(other, self.world.site).address for other in others}
         return VoterHost(
             self.world,
             self.judge,
@@ -168,6 +170,8 @@ def run(plan: Plan) -> Report:
             if plan.scenario is None:
                 group.workload.begin()
                 group.nemesis.begin()
+                if plan.seed >= MOVES_FROM:
+                    plan_moves(world, group.replacer, seed=plan.seed, seconds=plan.seconds)
                 world.run_until(world.now + plan.seconds)
             else:
                 plan.scenario(group)

@@ -5,19 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from random import Random
+from typing import TypeVar
 
 from millpond.wire.errors import NotADataDirectory, StorageFull
+from millpond_broker.cluster.move import end_move, plan_move
+from millpond_broker.core.cluster.move import Move
 from millpond_broker.core.metadata.apply import CommandResult
 from millpond_broker.core.metadata.commands import Envelope, InitCluster
 from millpond_broker.core.metadata.commands import Voter as VoterRecord
 from millpond_broker.core.metadata.outcomes import ProposeOutcome
-from millpond_broker.metadata.command_codec import decode, encode
+from millpond_broker.metadata.command_codec import decode, encode, encode_snapshot
 from millpond_broker.metadata.log import CommittedEntry
 from millpond_broker.metadata.raft.compaction import CompactionOptions
 from millpond_broker.metadata.raft.guards import Guards
 from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
 from millpond_broker.metadata.raft_log import RaftLogFailed
 from millpond_broker.metadata.raft_log_records import RaftLogDamaged
+from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import (
     FIRST_COMMAND_INDEX,
     METADATA,
@@ -30,23 +34,35 @@ from tests.sim.raft.checker import Anomaly
 from tests.sim.raft.judge import Judge
 from tests.sim.raft.world import CannotStart, Ended, Host, World
 
+T = TypeVar("T")
 DATA = Path("/data")
 CLUSTER_ID = b"simulated group!"
 OPTIONS = VoterOptions(compaction=CompactionOptions(entries=60, entries_max=200))
 """Snapshots are frequent: most of what goes wrong does so around them."""
 
 
-def record_of(host_id: int) -> VoterRecord:
-    """A voter, as others know it."""
-    return VoterRecord(host_id, f"disk-{host_id}", f"host-{host_id}:1")
+def record_of(host_id: int, site: int = 1) -> VoterRecord:
+    """A voter, as others know it. Its port is the number of its site."""
+    return VoterRecord(host_id, f"disk-{host_id}", f"host-{host_id}:{site}")
+
+
+def registered_address(host_id: int, site: int) -> str:
+    """The address that a broker registers, which is not the one that it was added with."""
+    return f"a:{host_id + site}"
+
+
+def _addresses(host_id: int, site: int) -> tuple[str, str]:
+    return record_of(host_id, site).address, registered_address(host_id, site)
 
 
 class VoterProcess:
     """See `world.Process`. What the voter raises becomes an end of the process, or an anomaly."""
 
-    def __init__(self, host: VoterHost, voter: Voter) -> None:
+    def __init__(self, host: VoterHost, voter: Voter, move: Move | None = None) -> None:
         self.host = host
         self.voter = voter
+        self.move = move
+        self._move_proposed_in = 0
 
     @property
     def leads_term(self) -> int:
@@ -54,7 +70,14 @@ class VoterProcess:
 
     @property
     def peers(self) -> Sequence[int]:
-        return sorted(self.voter.peer_addresses)
+        addresses = sorted(self.voter.peer_addresses.items())
+        site = self.host.world.site
+        for peer, address in addresses:
+            if any(address in _addresses(peer, earlier) for earlier in range(1, site)):
+                raise Anomaly(
+                    "earlier-address", f"voter {self.host.host_id} dials {address} from site {site}"
+                )
+        return [peer for peer, address in addresses if address in _addresses(peer, site)]
 
     def admits(self, peer: int) -> bool:
         if self.host.admits_all:
@@ -65,6 +88,21 @@ class VoterProcess:
 
     def tick(self) -> None:
         self._guarded(self.voter.tick)
+        if self.move is not None:
+            self._guarded(lambda: self._continue_move(self.move))
+
+    def _continue_move(self, move: Move) -> None:
+        """What `move_if_needed` does on its event loop."""
+        voter = self.voter
+        if move.is_recorded(voter.image.voters.get(move.broker_id)):
+            self.host.end_move()
+        elif voter.term > self._move_proposed_in:
+            self._move_proposed_in = voter.term
+            proposer = self.host.world.random.randbytes(16)
+            voter.propose(encode(Envelope(proposer, 1, 0, move.command())), self._move_proposed)
+
+    def _move_proposed(self, _outcome: ProposeOutcome) -> None:
+        self._move_proposed_in = 0
 
     def receive(self, peer: int, message: bytes) -> None:
         if self.voter.receive_repeat(peer, message):
@@ -123,7 +161,7 @@ class VoterHost(Host):
         self.disk = SimFiles(Random(f"disk {seed} {host_id}"))
         self.dies_by = "power"
         self._random = Random(f"voter {seed} {host_id}")
-        self._known = known
+        self.known = known
         self._guards = guards
         self.admits_all = admits_all
         self._directory_id = record_of(host_id).directory_id
@@ -148,7 +186,13 @@ class VoterHost(Host):
         return self._intact is not None
 
     def boot(self) -> VoterProcess:
-        store = self._open()
+        address = record_of(self.host_id, self.world.site).address
+        move = None
+        if self.world.site > 1:
+            configured = {**self.known, self.host_id: address}
+            move = self._on_disk(lambda: plan_move(self.disk, DATA, self.host_id, configured))
+        store = self._on_disk(lambda: Store.open(self.disk, DATA))
+        self._check_damage(store)
         try:
             voter = Voter(
                 store,
@@ -158,7 +202,9 @@ class VoterHost(Host):
                 random=self._random,
                 options=self._options,
                 guards=self._guards,
-                configured=self._known,
+                configured=self.known if move is None else move.new,
+                address=address,
+                is_moving=move is not None,
                 on_applied=self._applied,
             )
         except VoterFailed as failed:
@@ -169,7 +215,18 @@ class VoterHost(Host):
             (first,) = store.raft_log.entries(FIRST_COMMAND_INDEX, 1)
             self.judge.formatted(CommittedEntry(first.index, first.term, decode(first.data)))
         self.judge.begins(self.host_id, voter.image, is_start=True)
-        return VoterProcess(self, voter)
+        return VoterProcess(self, voter, move)
+
+    def end_move(self) -> None:
+        """Close the voter, replace its log from before the move, and start it again."""
+        voter, self._voter = self._voter, None
+        assert voter is not None, "it runs"
+        snapshot = Snapshot(voter.image.version, voter.image_term, encode_snapshot(voter.image))
+        voter.close()
+        self._on_disk(lambda: end_move(self.disk, DATA, snapshot))
+        self.world.count("voter moved")
+        self.world.after(0.0, lambda: self.world.start(self.host_id))
+        raise Ended("stop")
 
     def end(self, how: str) -> None:
         voter, self._voter = self._voter, None
@@ -200,9 +257,9 @@ class VoterHost(Host):
             cause = cause.__cause__ or cause.__context__
         raise Anomaly("assertion", f"voter {self.host_id}: {failed}") from failed
 
-    def _open(self) -> Store:
+    def _on_disk(self, call: Callable[[], T]) -> T:
         try:
-            store = Store.open(self.disk, DATA)
+            return call()
         except SimulatedCrash:
             raise Ended(self.dies_by) from None
         except RaftLogDamaged as damaged:
@@ -211,12 +268,10 @@ class VoterHost(Host):
             self._intact = None
             self.world.count("damage refused")
             raise CannotStart(str(damaged)) from None
-        except OSError as error:
+        except (OSError, RaftLogFailed, StorageFull) as error:
             if not self._disk_may_fail:
                 raise Anomaly("assertion", f"voter {self.host_id}: {error}") from error
             raise Ended("failed") from None
-        self._check_damage(store)
-        return store
 
     def _check_damage(self, store: Store) -> None:
         """A start on a damaged disk has lost nothing."""

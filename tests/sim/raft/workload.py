@@ -24,7 +24,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome
 from millpond_broker.metadata.command_codec import encode
 from tests.sim.raft.judge import Judge, Key
-from tests.sim.raft.voters import VoterProcess
+from tests.sim.raft.voters import VoterProcess, registered_address
 from tests.sim.raft.world import Host, World
 
 CLIENTS = 4
@@ -116,6 +116,9 @@ class Workload:
     def _ask(self, host: Host) -> None:
         if self._again and self._random.random() < 0.5:
             operation = self._again.pop(self._random.randrange(len(self._again)))
+            address = registered_address(REGISTERED, self.world.site)
+            if isinstance(operation.command, RegisterBroker) and operation.command.peer_address != address:
+                return  # its broker has stopped for a move
             self.world.count("retry")
         else:
             process = host.process
@@ -154,7 +157,8 @@ class Workload:
         drawn = random.random()
         if broker is None or drawn < 0.01:
             incarnation = random.randbytes(16)
-            return RegisterBroker(REGISTERED, incarnation, record_disk(process), "a:1", "a:2", "", "1")
+            address = registered_address(REGISTERED, self.world.site)
+            return RegisterBroker(REGISTERED, incarnation, record_disk(process), "a:1", address, "", "1")
         if drawn < 0.6:
             return AllocateProducerIds(REGISTERED, broker.epoch, 1)
         if drawn < 0.72 and self._topics:

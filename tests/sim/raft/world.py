@@ -125,6 +125,8 @@ class World:
     def __init__(self, seed: int, *, advance_per_reading: float = 0.0) -> None:
         self.random = Random(f"world {seed}")
         self.now = 1.0
+        self.site = 1
+        """Rises each time that all hosts get new addresses."""
         self.hosts: dict[int, Host] = {}
         self.links: dict[tuple[int, int], Link] = {}
         self.counts: dict[str, int] = {}

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -26,6 +27,7 @@ from millpond_broker.core.metadata.commands import (
     RegisterBroker,
     StopBroker,
 )
+from millpond_broker.core.metadata.image import UNKNOWN_ADDRESS
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -112,6 +114,19 @@ class Membership:
                 await self.partitions.reached(image.version)
         except TimeoutError:
             event(_log, logging.WARNING, "not_all_led", broker=self.broker_id)
+
+    async def keep_addresses(self, registration: RegisterBroker) -> None:
+        """Register again whenever the voters have moved while this broker was running (rule 78)."""
+
+        def is_forgotten(image: MetadataImage) -> bool:
+            broker = self._registration_in(image)
+            return broker is not None and broker.address == UNKNOWN_ADDRESS
+
+        while True:
+            await self.metadata.wait(is_forgotten)
+            with suppress(BrokerNotReady, OperationTimeout):
+                await self.metadata.propose(replace(registration, cuts=()), REGISTER_SECONDS_MAX)
+            await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
 
     async def _register_until_unfenced(self, registration: RegisterBroker, hold: int | None) -> MetadataImage:
         """Register again as often as the delayed registration of an earlier start replaces this one."""

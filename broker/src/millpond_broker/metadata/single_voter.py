@@ -311,9 +311,9 @@ def _format_new_cluster(files: Files, directory: Path, voter: Voter, cluster_id:
     format_directory(files, directory, first, term=1, vote=str(voter.broker_id))
 
 
-def replayed(store: Store) -> MetadataImage:
-    """Rebuild the metadata image by applying the Raft log to the snapshot. With a single voter, all entries
-    are committed.
+def replayed(store: Store, entries_max: int | None = None) -> MetadataImage:
+    """Rebuild the metadata image by applying the Raft log, or its first `entries_max` entries, to the
+    snapshot. With a single voter, all entries are committed.
     """
     image = EMPTY
     if store.snapshot is not None:
@@ -322,7 +322,7 @@ def replayed(store: Store) -> MetadataImage:
         except ValueError as error:
             raise UnsupportedFormat(what=f"{store.home}: {error}") from None
         assert image.version == store.snapshot.last_index, "a snapshot is named by its version"
-    for entry in store.raft_log.entries(image.version + 1):
+    for entry in store.raft_log.entries(image.version + 1, entries_max):
         if entry.kind is not EntryKind.NO_OP:
             image, _ = apply(image, entry.index, decode(entry.data))
     return image

@@ -103,6 +103,7 @@ class GroupMetadataLog(VoterLogBase):
         configured: Mapping[int, str],
         address: str = "",
         was_added: bool = False,
+        is_moving: bool = False,
         options: GroupOptions | None = None,
         before_append: BeforeAppend | None = None,
     ) -> GroupMetadataLog:
@@ -111,7 +112,8 @@ class GroupMetadataLog(VoterLogBase):
 
         `make_links` receives the object to notify; the links are closed together with the log. `configured`
         has the host:port of each voter by broker id, which is used until the log has the addresses. `address`
-        is that of this voter, which is not in the log if it was the only one. For `was_added`, see `Voter`.
+        is that of this voter, which is not in the log if it was the only one. For `was_added` and
+        `is_moving`, see `Voter`.
 
         Raises NotADataDirectory, StorageFailed, StorageFull, UnsupportedFormat, and the errors of
         `make_links`.
@@ -134,6 +136,7 @@ class GroupMetadataLog(VoterLogBase):
                     address=address,
                     was_added=was_added,
                     has_rebooted=has_rebooted,
+                    is_moving=is_moving,
                     on_applied=on_applied,
                 )
             except BaseException:  # closes the descriptor in every case; re-raised

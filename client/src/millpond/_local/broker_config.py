@@ -121,7 +121,7 @@ def _create_secret_if_missing(path: Path) -> None:
 
 
 def _peer_addresses(homes: Sequence[Path]) -> dict[int, str]:
-    """The addresses by which existing voters know each other, by broker id. These cannot change.
+    """The addresses by which existing voters know each other, by broker id.
 
     If a broker's own directory was lost, its address is taken from the configuration of the others.
     """

@@ -76,6 +76,7 @@ from millpond_broker.core.metadata.commands import (
     ForgetBroker,
     GiveUpPartitions,
     InitCluster,
+    MoveCluster,
     RaiseFeatureLevel,
     ReassignPartitions,
     RegisterBroker,
@@ -142,7 +143,7 @@ have in progress at once, so that each of them can be retried.
 """
 PROPOSAL_TOO_OLD: Final = "this proposal is too old for its outcome to be known"
 
-_WITHOUT_EPOCH_CHECK: Final = (InitCluster, ClaimController, Barrier, AddVoter, RemoveVoter)
+_WITHOUT_EPOCH_CHECK: Final = (InitCluster, ClaimController, Barrier, AddVoter, RemoveVoter, MoveCluster)
 """Commands that need no controller, and whose controller epoch is not checked."""
 
 LEVEL_OF: Final[dict[type, int]] = {
@@ -203,6 +204,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     Barrier: _apply_barrier,
     AddVoter: brokers.add_voter,
     RemoveVoter: brokers.remove_voter,
+    MoveCluster: brokers.move_cluster,
     RaiseFeatureLevel: brokers.raise_feature_level,
     FenceBroker: brokers.fence_broker,
     UnfenceBroker: brokers.unfence_broker,

@@ -23,6 +23,7 @@ from millpond_broker.core.metadata.commands import (
     ClaimController,
     FenceBroker,
     InitCluster,
+    MoveCluster,
     RaiseFeatureLevel,
     RegisterBroker,
     RemoveVoter,
@@ -31,6 +32,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
 )
 from millpond_broker.core.metadata.image import (
+    UNKNOWN_ADDRESS,
     BrokerImage,
     BrokerState,
     MetadataImage,
@@ -132,6 +134,17 @@ def remove_voter(image: MetadataImage, _index: int, command: RemoveVoter) -> tup
     """Record a voter's removal. It has held since the entry was appended, so nothing is checked here."""
     voters = {key: voter for key, voter in image.voters.items() if key != command.broker_id}
     return replace(image, voters=frozen(voters)), Applied()
+
+
+def move_cluster(image: MetadataImage, _index: int, command: MoveCluster) -> tuple[MetadataImage, Applied]:
+    """Replace every stored address, and change nothing else (rule 78)."""
+    new = {voter.broker_id: voter.address for voter in command.voters}
+    voters = {key: replace(it, address=new.get(key, UNKNOWN_ADDRESS)) for key, it in image.voters.items()}
+    brokers = {
+        key: replace(broker, address=UNKNOWN_ADDRESS, peer_address=new.get(key, UNKNOWN_ADDRESS))
+        for key, broker in image.brokers.items()
+    }
+    return replace(image, voters=frozen(voters), brokers=frozen(brokers)), Applied()
 
 
 def register_broker(

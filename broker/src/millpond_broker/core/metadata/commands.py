@@ -247,6 +247,15 @@ class InitCluster:
 
 
 @dataclass(frozen=True, slots=True)
+class MoveCluster:
+    """Replaces all stored addresses (rule 78). `voters` has the new peer addresses; its directory ids are not
+    used. Every other address becomes `UNKNOWN_ADDRESS` until its broker registers again.
+    """
+
+    voters: tuple[Voter, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class TruncationReport:
     """Reports that a replica's recovery removed records that may have been acknowledged (rule 15).
 
@@ -848,6 +857,7 @@ Command = (
     | RequestKeys
     | StoreKeys
     | AddSession
+    | MoveCluster
 )
 """All commands that can be proposed."""
 

@@ -21,6 +21,11 @@ from millpond_broker.core.metadata.results import CommandResult
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import QueueSettings
 
+UNKNOWN_ADDRESS: Final = "unknown.invalid:1"
+"""The address of a broker that has not registered since its cluster moved (rule 78). The name never resolves,
+so brokers and clients of every version treat that broker as unreachable.
+"""
+
 
 class BrokerState(enum.Enum):
     """The state of a registered broker, which decides whether it may lead partitions and be in ISRs."""

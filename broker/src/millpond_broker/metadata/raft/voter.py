@@ -27,6 +27,7 @@ from millpond.wire.errors import NotADataDirectory, StorageFull
 from millpond_broker.core.metadata.apply import EMPTY, CommandResult, MetadataImage, apply
 from millpond_broker.core.metadata.commands import AddVoter, InitCluster
 from millpond_broker.core.metadata.commands import Voter as VoterRecord
+from millpond_broker.core.metadata.image import UNKNOWN_ADDRESS
 from millpond_broker.core.metadata.outcomes import ProposeOutcome
 from millpond_broker.metadata.command_codec import decode, decode_snapshot
 from millpond_broker.metadata.log import CommittedEntry
@@ -127,6 +128,7 @@ class Voter:
         address: str = "",
         was_added: bool = False,
         has_rebooted: bool = False,
+        is_moving: bool = False,
         on_applied: Callable[[CommittedEntry, CommandResult], None] | None = None,
     ) -> None:
         """Start from the store's snapshot, or from the first command of its Raft log.
@@ -135,7 +137,8 @@ class Voter:
         and `address` that of this one; both are used until the log contains them.
 
         If the voter `was_added` to an existing cluster, its log may list another data directory under its id.
-        If the machine `has_rebooted` since the Raft log was written, rule 53 applies.
+        If the machine `has_rebooted` since the Raft log was written, rule 53 applies. While it
+        `is_moving`, it ignores the addresses in its log (rule 78).
 
         Raises VoterFailed, and NotADataDirectory for the metadata of another broker or directory.
         """
@@ -147,6 +150,7 @@ class Voter:
         self._guards = guards or Guards()
         self._configured = dict(configured or {})
         self._address = address
+        self._is_moving = is_moving
         self._on_applied = on_applied
         self._image = _image_at_start(store)
         if not was_added:
@@ -239,7 +243,14 @@ class Voter:
             if (broker := self._image.brokers.get(voter.broker_id)) is not None
             if broker.directory_id == voter.directory_id and broker.peer_address and voter.address
         }
-        addresses = {**self._configured, **self._heard_addresses, **in_log, **registered}
+        # After a move, a voter knows its own address best until it has registered (rule 78).
+        corrected = {
+            key: address
+            for key, address in self._heard_addresses.items()
+            if (broker := self._image.brokers.get(key)) is None or broker.address == UNKNOWN_ADDRESS
+        }
+        stored = {} if self._is_moving else {**in_log, **registered, **corrected}
+        addresses = {**self._configured, **self._heard_addresses, **stored}
         addresses.pop(self._broker_id, None)
         return addresses
 
@@ -627,7 +638,7 @@ class Voter:
         own = self._voters.get(self._broker_id)
         if own is None:
             return
-        address = own.address or self._address
+        address = self._address or own.address
         if address and address != self._announced_address:
             self._announced_address = address
             for peer in sorted(self._connected):
