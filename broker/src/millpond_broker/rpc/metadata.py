@@ -71,8 +71,8 @@ RESERVED_WATCHES: Final = {"millpond-gateway": 50, "millpond-cli": 100}
 client ID. A watch is the only stream that they need to show a cluster's status. The gateway also connects for
 its Kafka, MQTT and HTTP clients, so it cannot take the whole reserve.
 """
-_WARNING_KINDS: Final = (HealthProblemKind.OVERLOADED, HealthProblemKind.LOSING_GROUND)
-"""The health problems that are listed in `warnings`, and not in `troubles`."""
+_NOTICE_KINDS: Final = (HealthProblemKind.LOSING_GROUND, HealthProblemKind.DUPLICATE_BROKER)
+"""The harmless problems that released clients do not know, and would report as failures in any other field."""
 
 
 class ControllerContact:
@@ -184,9 +184,9 @@ class MetadataService:
                 is_stream_limit = (
                     kind is HealthProblemKind.LIMIT_NEAR and self._broker.is_only_near_stream_limit
                 )
-                is_warning = is_stream_limit or kind in _WARNING_KINDS
+                is_warning = is_stream_limit or kind is HealthProblemKind.OVERLOADED
                 listed = cluster.warnings if is_warning else cluster.troubles
-                if kind is HealthProblemKind.DUPLICATE_BROKER:
+                if kind in _NOTICE_KINDS:
                     listed = cluster.notices
                 # Only administrators may list tokens and users, so only they are told the principal.
                 names_principal = kind is HealthProblemKind.OVERLOADED and is_administrator()
