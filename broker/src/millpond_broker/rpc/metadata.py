@@ -72,7 +72,7 @@ client ID. A watch is the only stream that they need to show a cluster's status.
 its Kafka, MQTT and HTTP clients, so it cannot take the whole reserve.
 """
 _NOTICE_KINDS: Final = (HealthProblemKind.LOSING_GROUND, HealthProblemKind.DUPLICATE_BROKER)
-"""The harmless problems that released clients do not know, and would report as failures in any other field."""
+"""Harmless problems that released clients do not know, and would report as failures in any other field."""
 
 
 class ControllerContact:
