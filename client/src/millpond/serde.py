@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
 from millpond._core.models import is_model, union_members
+from millpond._core.nested_times import with_plain_times
 from millpond._core.serdes import SerdeContext
 from millpond._core.typed_json import Json
 from millpond._transport.admin.schemas import ask_now
@@ -287,7 +288,11 @@ class Avro(_SchemaSerde[T]):
         plain = value if self._model is None else json.loads(self._model.encode(value, ctx))
         try:
             # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
-            self._library.validate(plain, schema, raise_errors=True)
+            try:
+                self._library.validate(plain, schema, raise_errors=True)
+            except (ValueError, self._library.validation.ValidationError):  # such as for pandas' NaT
+                plain = with_plain_times(plain)
+                self._library.validate(plain, schema, raise_errors=True)
             self._library.schemaless_writer(output, schema, plain)
         except self._library.validation.ValidationError as error:
             raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 from enum import Enum
 from numbers import Number
 from typing import Any
@@ -99,6 +100,8 @@ def is_other_model(sent: object, read: object) -> bool:
 
 
 def _are_comparable(sent: object, read: object) -> bool:
+    if isinstance(sent, datetime) and str(sent) == str(read):
+        return False  # in the hour that repeats when summer time ends, `==` is false between zones
     if isinstance(sent, Number) and isinstance(read, Number):  # such as an int for a float
         return type(sent) in (type(read), int)
     return type(sent) is type(read) and not is_numpy(type(sent)) and type(sent).__eq__ is not object.__eq__

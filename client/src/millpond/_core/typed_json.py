@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args, 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
 from millpond._core.model_unions import Rivals, aliases_in, belongs_to_rival, given_fields, rivals_in
 from millpond._core.models import TAG, bare_type, is_model, is_pydantic, underlying_type, union_members
+from millpond._core.nested_times import with_plain_times
 from millpond._core.plain_values import PlainTests
 from millpond._core.round_trips import (
     changes,
@@ -28,6 +29,7 @@ from millpond._core.serde_warnings import warn_once, was_warned
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import Matters, unknown_field, unless_accepted
 from millpond.wire.errors import InvalidRecord
+from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
 if TYPE_CHECKING:
     from millpond._core.older_records import OlderRecords
@@ -432,12 +434,13 @@ def _is_known_to_pydantic(annotation: Any) -> bool:
 
 
 def _dump_pydantic(annotation: Any, adapter: Any, value: object) -> bytes:
+    dump = partial(adapter.serializer.to_json, by_alias=True, round_trip=True, warnings="error")
     try:
-        data: bytes = adapter.serializer.to_json(value, by_alias=True, round_trip=True, warnings="error")
+        data: bytes = dump(value)
     except ValueError:
         if type(value) is dict and is_pydantic(annotation):
             raise TypeError(f"it is a dict; pass `{annotation.__name__}(**value)`") from None
-        raise
+        data = dump(with_plain_times(value))  # Pydantic accepts NaT as a datetime, but cannot write it
     return data
 
 
@@ -449,6 +452,8 @@ def _encode_nested(value: object) -> object:
         return to_plain(value)
     if is_string_like(value):
         return plain_string(value)
+    if isinstance(value, TIME_CLASSES):
+        return plain_time(value)
     if not is_pydantic(kind):
         raise TypeError(f"{kind.__name__} has no JSON form")
     data = _dump_pydantic(kind, _adapter(kind), value)

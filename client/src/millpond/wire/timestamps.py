@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from millpond.wire.time_subclasses import plain_time
+
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OTHER_UNITS: Final = (
     (10**9, 10**10, "seconds"),
@@ -20,13 +22,16 @@ reaches 2**62.
 def milliseconds(time: int | datetime, what: str = "timestamp") -> int:
     """Convert a time to milliseconds since 1970 UTC, rounded down.
 
-    Raises ValueError for a datetime without a time zone and for an int that is evidently seconds,
+    Raises ValueError for `NaT`, a datetime without a time zone, and an int that is evidently seconds,
     microseconds or nanoseconds, and TypeError for other types. The messages name the argument, `what`.
     """
     if isinstance(time, datetime):
-        if time.tzinfo is None:
+        plain: datetime | None = time if type(time) is datetime else plain_time(time)
+        if plain is None:
+            raise ValueError(f"{what} is NaT, a missing value, but a time is required")
+        if plain.tzinfo is None:
             raise ValueError(f"{what}={time!r} has no time zone; use an aware datetime, as datetime.now(UTC)")
-        return (time - _EPOCH) // timedelta(milliseconds=1)
+        return (plain - _EPOCH) // timedelta(milliseconds=1)
     if isinstance(time, int) and not isinstance(time, bool):
         if (unit := other_unit(time)) is not None:
             raise ValueError(f"{what}={time} looks like {unit}; use milliseconds, or an aware datetime")

@@ -15,6 +15,7 @@ import msgspec.inspect
 
 from millpond._core.strings import is_string_like
 from millpond._core.typed_json import Json
+from millpond.wire.time_subclasses import plain_time
 
 OPEN: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType)
 """The parts of an annotation that may leave types open, as in `dict[str, Any]` or in a Pydantic model."""
@@ -38,7 +39,7 @@ def converter_of(annotation: Any) -> Json[Any]:
 
 def converter_for(value: object) -> Json[Any]:
     """Return the converter for a value that has no annotation. Raises TypeError."""
-    return converter_of(str if is_string_like(value) else type(value))
+    return converter_of(str if is_string_like(value) else type(plain_time(value)))
 
 
 def result_converter(function: Callable[..., Any]) -> Json[Any] | None:

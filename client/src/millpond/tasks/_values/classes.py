@@ -23,6 +23,7 @@ from millpond._core.models import is_model, is_pydantic
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.typed_json import WITHOUT_WARNING
 from millpond.tasks._values.annotations import converter_of
+from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)
 """msgspec makes these types from their JSON form."""
@@ -75,7 +76,7 @@ def is_described_by_class(kind: type) -> bool:
 
 def kind_of(value: object) -> type:
     """Return the type as which a value comes back. Raises Unstorable."""
-    kind = Path if isinstance(value, Path) else type(value)
+    kind = Path if isinstance(value, Path) else type(plain_time(value))
     if BY_NAME.get(kind.__name__) is kind or is_described_by_class(kind):
         return kind
     if is_string_like(value):
@@ -113,6 +114,8 @@ def _encode_other(value: object) -> object:
         return to_plain(value)
     if is_string_like(value):
         return plain_string(value)
+    if isinstance(value, TIME_CLASSES):
+        return plain_time(value)
     if is_pydantic(type(value)):
         return Raw(converter_of(type(value)).encode(value, WITHOUT_WARNING))
     raise TypeError(f"{type(value).__name__} has no JSON form")

@@ -14,6 +14,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._core.arrays import is_numpy, layout_of, to_plain, with_layout
+from millpond._core.nested_times import with_plain_times
 from millpond._core.round_trips import is_other_model
 from millpond._core.strings import is_string_like
 from millpond._core.typed_json import WITHOUT_WARNING, Json
@@ -44,6 +45,7 @@ from millpond.tasks._values.classes import (
 from millpond.tasks._values.restoring import Reader, arrives_as, converted, restored_value
 from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, Tell
 from millpond.wire.errors import InvalidRecord
+from millpond.wire.time_subclasses import plain_time
 
 _HOOKS: Final = ("__pydantic_validator__", "__post_init__", "__attrs_attrs__")
 """A class with one of these attributes may change its fields when it is read."""
@@ -166,6 +168,7 @@ class _Comparison:
         """Return the difference of the two, or None if there is none. It changes `read`."""
         if type(sent) is type(read) and type(sent) in SCALARS:
             return None
+        sent = plain_time(sent)
         if is_numpy(type(sent)):
             return self._of_numpy(sent, read)
         is_nan_or_infinite = isinstance(sent, float) and not math.isfinite(sent)
@@ -265,7 +268,7 @@ class _Comparison:
 
 def _differ(sent: object, read: object) -> bool:
     try:
-        return bool(sent != read)
+        return bool(sent != read and with_plain_times(sent) != read)
     except _ERRORS:  # the two cannot be compared, as arrays
         return True
 

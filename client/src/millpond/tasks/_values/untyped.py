@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
@@ -11,9 +10,10 @@ from uuid import UUID
 from millpond._core.strings import is_string_like, plain_string
 from millpond.tasks._values.shape import Shape
 from millpond.tasks._values.storing import copy_of
+from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
 _EXACT: Final = (str, int, bool, type(None))
-_KEPT: Final = (Decimal, datetime, date, time, timedelta, bytes)
+_KEPT: Final = (Decimal, bytes)
 
 
 def is_plain(value: Any) -> bool:
@@ -52,8 +52,8 @@ def _as_base_type(value: object) -> object:
         return float(value)
     if isinstance(value, UUID):
         return UUID(int=value.int)
-    if isinstance(value, datetime):
-        return datetime.combine(value, value.timetz())
+    if isinstance(value, TIME_CLASSES):
+        return plain_time(value)
     raise TypeError(
         f"this {type(value).__name__} is not plain JSON; annotate the parameter with its type, "
         "or for a row of a database, pass its id"
