@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import io
 import json
 import random
 import time
@@ -260,6 +261,16 @@ def test_a_compressed_file_is_refused_before_anything_is_sent(cli: Cli) -> None:
     line = cli.refusal("produce", topic, stdin=gzip.compress(b"a\nb\n"))
     assert line.startswith("millpond: the input is compressed (gzip); unpack it first")
     assert consumed(cli, topic) == b""
+
+
+def test_a_parquet_file_is_rejected_unless_it_is_sent_as_one_record(cli: Cli) -> None:
+    polars = pytest.importorskip("polars")
+    polars.DataFrame({"id": range(20)}).write_parquet(file := io.BytesIO())
+    topic = cli.topic()
+    assert "Parquet" in cli.refusal("produce", topic, stdin=file.getvalue())
+    assert consumed(cli, topic) == b""
+    produced(cli, topic, file.getvalue(), "--input", "file")
+    assert consumed(cli, topic) == file.getvalue() + b"\n"
 
 
 def test_reading_stops_before_an_offset_or_a_time(cli: Cli) -> None:

@@ -1,7 +1,7 @@
 """Reads the input of commands, which may have byte order marks, Windows line ends or JSON arrays.
 
 For `millpond produce`, it splits pieces of bytes into the texts of records: lines, JSON values, rows of CSV,
-or the whole input. An unexpected format, such as a compressed file, is refused before anything is sent.
+or the whole input. An unexpected format, such as gzip or Parquet, is refused before anything is sent.
 """
 
 from __future__ import annotations
@@ -39,7 +39,25 @@ _COMPRESSED_FORMATS: Final[Mapping[bytes, str]] = MappingProxyType(
     }
 )
 """The first bytes of compressed files, and what to do with each format."""
-_BEGINNINGS: Final = (*BYTE_ORDER_MARKS, *_COMPRESSED_FORMATS)
+_WITH_POLARS: Final = "python -c \"import sys, polars; polars.{}('FILE').write_ndjson(sys.stdout.buffer)\""
+_WITH_PANDAS: Final = "python -c \"import pandas; print(pandas.{}('FILE').to_json(orient='records'))\""
+_ARROW_MARKER: Final = b"\xff\xff\xff\xff"
+_ARROW_STREAM: Final = re.compile(_ARROW_MARKER + rb"...\0[^\0]\0\0\0", re.DOTALL)
+"""Other binary data can begin with the marker. In a stream, the schema's length and root offset follow it."""
+_ARROW_STREAM_BYTES: Final = 12
+_TABLE_FORMATS: Final[Mapping[bytes, tuple[str, str]]] = MappingProxyType(
+    {
+        b"PAR1\x15": ("a Parquet file", _WITH_POLARS.format("read_parquet")),
+        b"Obj\x01": ("an Avro file", "python -m fastavro FILE"),
+        b"ARROW1\0\0": ("an Arrow (Feather) file", _WITH_POLARS.format("read_ipc")),
+        b"FEA1\0\0\0\0": ("a Feather version 1 file", _WITH_PANDAS.format("read_feather")),
+        _ARROW_MARKER: ("an Arrow stream", _WITH_POLARS.format("read_ipc_stream")),
+    }
+)
+"""The first bytes of each format, its name, and a command that prints its rows as JSON. Text can begin with
+the same letters, so each signature includes the binary bytes that follow them.
+"""
+_BEGINNINGS: Final = (*BYTE_ORDER_MARKS, *_COMPRESSED_FORMATS, *_TABLE_FORMATS)
 _SAMPLE_BYTES: Final = 1 << 16
 _JSON_DOCUMENT: Final = re.compile(r'\s*(\[\s*\{\s*"|\[\s*\n|\{\s*\n\s*")')
 """The beginning of an array of objects, or of JSON that is spread over lines."""
@@ -125,6 +143,8 @@ class Input:
                 return len(start) <= RECORD_BYTES_MAX
             if self._form == "json-values" and _may_be_lines_of_arrays(start):
                 return len(start) <= _SAMPLE_BYTES
+        if start.startswith(_ARROW_MARKER):
+            return len(start) < _ARROW_STREAM_BYTES
         return any(len(start) < len(mark) and mark.startswith(start) for mark in _BEGINNINGS)
 
     def _detect_format(self, start: bytes) -> bytes:
@@ -134,6 +154,13 @@ class Input:
         for begin, what in _COMPRESSED_FORMATS.items():
             if start.startswith(begin):
                 self.wrong = f"is {what}; --input bytes sends its lines as they are"
+                return b""
+        for begin, (what, command) in _TABLE_FORMATS.items():
+            if start.startswith(begin) and (begin != _ARROW_MARKER or _ARROW_STREAM.match(start)):
+                self.wrong = (
+                    f"is {what}; send its rows with: {command} | millpond produce TOPIC --input json-values"
+                    " (or send it as one record with --input file)"
+                )
                 return b""
         mark = mark_of(start)
         if mark:
