@@ -29,6 +29,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView
+from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.assignment import Assignment, InHand
 from millpond._core.consumer.commits import seconds_to_commit
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
@@ -47,7 +48,6 @@ from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, HasPart, ProducerPart, part_of, parts_in
-from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import epochs_for, past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
@@ -175,7 +175,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             progress=self._apply_member_events,
         )
         self._transactional = None if producer is None else part_of(producer).transactions()
-        self._create_components(is_auto=commit == "auto" and producer is None)
+        self._session_timeout = session_timeout
+        self._commits_automatically = commit == "auto" and producer is None
+        self._create_components(is_auto=self._commits_automatically)
 
     def _create_components(self, *, is_auto: bool) -> None:
         connection = self._connection
@@ -249,10 +251,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         }
         self._connection.adopt(self, _LeaveGroupAtExit(self))
         deadline = self._connection.deadline(None)
-        if self._stop is not None:  # the end includes partitions that were just added
-            await catch_up(self._connection, deadline)
-        for topic in self._subscription.topics:
-            await self._connection.topic(topic, deadline)
+        await self._find_topics(deadline)
         view = self._connection.view
         wanted = assign(view, self._subscription).wanted
         # `start` applies to the partitions that exist now. Later ones are read from their beginning.
@@ -651,8 +650,18 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 return False
         return True
 
-    async def _next_batch(self) -> RecordBatch[K, V] | None:
-        return await self._fetch_for_program(super()._next_batch, InHand.ALL)
+    async def _next_batch(self, deadline: Deadline | None = None) -> RecordBatch[K, V] | None:
+        return await self._fetch_for_program(partial(super()._next_batch, deadline), InHand.ALL)
+
+    async def _next_to_collect(self, collected: ArrowRecords) -> RecordBatch[K, V] | None:
+        """Wait for other members only until a crashed one would have lost its partitions. A running one may
+        be in `read_all` too, and then waits for this member's commit.
+        """
+        while True:
+            batch = await self._next_batch(self._connection.deadline(self._session_timeout + COMMIT_SECONDS))
+            has_own_share = self._record_reader.finished and not self._is_fenced() and len(collected) > 0
+            if batch is not None or self.finished or has_own_share:
+                return batch
 
     def poll(
         self, max_records: int | None = None, timeout: Duration | None = 1.0, *, min_records: int = 1

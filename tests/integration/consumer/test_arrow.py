@@ -145,6 +145,7 @@ def test_an_embedded_queue_is_read_whole_or_up_to_a_stop(tmp_path):
         records = sorted(queue.consume("g", stop="end"), key=lambda each: (each.partition, each.offset))
         assert len(records) == 2 * len(VALUES)
         assert_all_read(queue.read_all(), records)
+        assert pyarrow.table(queue.read_all())["value"].num_chunks == 2, "small batches are joined"
         assert_all_read(queue.read_all(stop=3), [each for each in records if each.offset < 3])
         last = max(each.datetime for each in records)
         assert_all_read(queue.read_all(stop=last), [each for each in records if each.datetime < last])

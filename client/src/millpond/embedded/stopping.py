@@ -7,10 +7,12 @@ import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
+from itertools import groupby
 from typing import Any, Final
 
 from millpond._core.consumer.arrow import ArrowRecords
-from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.consumer.reader import SMALL_RECORDS
+from millpond._core.consumer.record_batch import RecordBatch, as_batch
 from millpond._core.consumer.subscription import Stop
 from millpond._core.mistaken_times import stop_warning
 from millpond.embedded.partition import RawRecord
@@ -64,7 +66,15 @@ def _batches(
 ) -> Iterator[RecordBatch[Any, Any]]:
     offset = 0
     while batches := read(number, offset):
-        for batch in batches:
+        for batch in _with_small_ones_joined(batches):
             start = bisect_left(batch.offsets, offset)  # compaction may have merged batches meanwhile
             yield batch.slice(start, len(batch)) if start else batch
         offset = batches[-1].next_offset
+
+
+def _with_small_ones_joined(batches: Sequence[RecordBatch[Any, Any]]) -> Iterator[RecordBatch[Any, Any]]:
+    for is_small, run in groupby(batches, lambda batch: len(batch) < SMALL_RECORDS):
+        if not is_small:
+            yield from run
+        elif records := [record for batch in run for record in batch.records()]:
+            yield as_batch(records, records[-1].offset + 1)

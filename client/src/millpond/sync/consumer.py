@@ -182,7 +182,7 @@ class Consumer(Closing, Generic[K, V]):
             inner._collected = records = await inner.read_all()  # noqa: SLF001 - its asyncio counterpart
             return records
 
-        records = self._thread.run(keeping)
+        records = self._read_with_callbacks(keeping)
         inner._collected = None  # noqa: SLF001 - likewise
         return records
 

@@ -42,12 +42,14 @@ class ArrowRecords:
     def __init__(self) -> None:
         self._schema = _schema()
         self._arrays: list[Any] = []
+        self._count = 0
 
     def __len__(self) -> int:
-        return sum(map(len, self._arrays))
+        return self._count
 
     def _add(self, source: ArrowSource) -> None:
         self._arrays.append(struct_array(source))
+        self._count += len(source.offsets)
 
     def __arrow_c_schema__(self) -> object:
         return self._schema.__arrow_c_schema__()

@@ -99,6 +99,10 @@ class FetchBuffer:
         if isinstance(item, FetchedBatch):
             self.bytes += item.size_bytes
 
+    def peek(self) -> Fetched | None:
+        """Return the oldest item, without removing it."""
+        return self._items[0] if self._items else None
+
     def pop_batch(self) -> FetchedBatch | None:
         """Remove and return the oldest item if it is a batch whose partition was not moved since."""
         item = self._items[0] if self._items else None

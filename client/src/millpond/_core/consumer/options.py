@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
-from millpond._core.consumer.subscription import Start, Stop, Subscription
+from millpond._core.consumer.subscription import Offsets, Start, Stop, Subscription
+from millpond._core.mistaken_times import checked_offset
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_consumer_group_name
+from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import check_number, milliseconds
 
 ASSIGNORS: Final = ("balanced", "range", "round-robin")
@@ -73,8 +75,10 @@ def subscription_of(
     )
 
 
-def checked_start(start: Start) -> Start:
-    """Check the `start` argument and return it. Raises ValueError."""
+def checked_start(start: Start, subscription: Subscription) -> Start:
+    """Check the `start` argument and return it. Raises TypeError and ValueError."""
+    if isinstance(start, Mapping):
+        return checked_offsets("start", start, subscription)
     _check_position("start", start, ("beginning", "end"))
     return start
 
@@ -83,6 +87,21 @@ def checked_stop(stop: Stop | None) -> Stop | None:
     """Check the `stop` argument and return it. Raises ValueError."""
     _check_position("stop", stop, (None, "end"))
     return stop
+
+
+def checked_offsets(name: str, offsets: Offsets, subscription: Subscription) -> Offsets:
+    """Check offsets by partition, and return a copy. Raises TypeError and ValueError."""
+    checked = {}
+    for key, offset in offsets.items():
+        match key:
+            case (str(topic), int(partition)) if subscription.matches(topic):
+                checked[TopicPartition(topic, partition)] = whole = checked_offset(offset, f"{name}[{key}]")
+                _check_position(f"{name}[{key}]", whole, ())
+            case (str(topic), int()):
+                raise ValueError(f"{name} has offsets of topic {topic!r}, which this consumer does not read")
+            case _:
+                raise TypeError(f"the keys of {name} must be like TopicPartition('orders', 0), not {key!r}")
+    return checked
 
 
 def _check_position(name: str, position: object, words: tuple[object, ...]) -> None:

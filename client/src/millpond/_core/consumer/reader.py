@@ -35,7 +35,7 @@ from millpond._core.consumer.record_batch import (
 from millpond._core.serdes import is_stateless
 from millpond.wire.batch import declared_body_bytes
 from millpond.wire.errors import DeserializationError, MillpondError
-from millpond.wire.record import BadRecord, Record
+from millpond.wire.record import BadRecord, Record, TopicPartition
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -45,6 +45,12 @@ READY_BYTES: Final = 256 << 10
 """`load_ready` adds no batch once it has this many records, or uncompressed bytes. More would delay the first
 record, and save little.
 """
+SMALL_RECORDS: Final = 256
+SMALL_BYTES: Final = 64 << 10
+"""`take` joins consecutive batches that are below both sizes, since each batch has a fixed cost."""
+JOINED_RECORDS: Final = 1000
+JOINED_BYTES: Final = 1 << 20
+"""A joined batch grows no further once it has this many records, or uncompressed bytes."""
 
 
 @dataclass(slots=True)
@@ -96,6 +102,8 @@ class RecordReader(Generic[K, V]):
         """Called once with each batch that is reached. For appended batches, `catch_up` calls it."""
         self.passes_over: Callable[[FetchedBatch], bool] | None = None
         """If set, a batch for which this returns True is skipped (rule 61)."""
+        self.on_times: Callable[[TopicPartition, range], None] | None = None
+        """If set, it is called with the range of the timestamps in each decoded batch."""
         self._current: _Part | None = None
         """The current batch. Its cursor's `next_offset` moves only when the reader leaves it."""
         self._source: FetchedBatch | None = None
@@ -242,18 +250,20 @@ class RecordReader(Generic[K, V]):
         return record
 
     def take(self, now: float) -> RecordBatch[K, V] | None:
-        """Return the next batch, or the rest of the current one. None if no batch is ready.
+        """Return the next batch, or the rest of the current one. None if no batch is ready. Small batches
+        that follow each other in the buffer are returned as one.
 
         Errors are raised at their place among the records. After a DeserializationError, the position is past
         the bad record.
         """
-        batch = self._next_batch(now, "columns" if self._has_deserializers else "packed", keeps_raw=False)
+        form: Form = "columns" if self._has_deserializers else "packed"
+        batch = self._next_batch(now, form, keeps_raw=False, joins=True)
         if batch is None or (part := self._current) is None:
             return None
         part.source.cursor.loaded_to = part.next_offset
         return as_batch(batch, part.next_offset)
 
-    def _next_batch(self, now: float, form: Form, *, keeps_raw: bool) -> Records | None:
+    def _next_batch(self, now: float, form: Form, *, keeps_raw: bool, joins: bool = False) -> Records | None:
         if self._deferred_error is not None:
             error = self._deferred_error
             self._deferred_error = None
@@ -262,7 +272,7 @@ class RecordReader(Generic[K, V]):
         if self.records or self._current is not None:
             self._unload()
         parts = self._parts
-        while parts or self._unpack_next(now, form):
+        while parts or self._unpack_next(now, form, joins=joins):
             if not parts:
                 continue  # it was a gap or a divergence
             part = parts[0]
@@ -358,7 +368,7 @@ class RecordReader(Generic[K, V]):
             self._batch_end = len(self.records)
             self._current = None
 
-    def _unpack_next(self, now: float, form: Form) -> bool:
+    def _unpack_next(self, now: float, form: Form, *, joins: bool) -> bool:
         """Handle the fetcher's next item: decode a batch into `_parts`, pass a gap or a divergence, or raise
         an error. Returns False if the buffer is empty.
         """
@@ -366,7 +376,10 @@ class RecordReader(Generic[K, V]):
         if item is None:
             return False
         if isinstance(item, FetchedBatch):
-            self._decode(item, form)
+            if joins and _is_small(item) and self._is_joinable_with(item):
+                self._decode_joined(item)
+            else:
+                self._decode(item, form)
             return True
         if isinstance(item, FetchedError):
             self._error_cursor = item.cursor
@@ -386,14 +399,47 @@ class RecordReader(Generic[K, V]):
         self._on_divergence(item)
         return True
 
+    def _is_joinable_with(self, first: FetchedBatch) -> bool:
+        """Whether the buffer's next item is a small batch from the same partition and leader."""
+        item = self._fetcher.buffer.peek()
+        if not isinstance(item, FetchedBatch) or item.cursor is not first.cursor:
+            return False
+        return item.leader_epoch == first.leader_epoch and _is_small(item)
+
+    def _decode_joined(self, first: FetchedBatch) -> None:
+        """Add one part with the records of this batch and of the joinable ones after it. A batch that cannot
+        be decoded ends the part, and gets its own.
+        """
+        joined = _Part(first, records := list[Record[Any, Any]](), first.next_offset, is_raw=False)
+        item: FetchedBatch | None = first
+        size_bytes = 0
+        while item is not None:
+            self._decode(item, "list")
+            if not isinstance(content := self._parts[-1].content, list):
+                break
+            joined.is_raw |= self._parts.pop().is_raw
+            joined.next_offset = item.next_offset
+            records += content
+            size_bytes += declared_body_bytes(item.batch) if content else item.size_bytes
+            has_room = len(records) < JOINED_RECORDS and size_bytes < JOINED_BYTES
+            item = self._fetcher.pop_batch() if has_room and self._is_joinable_with(first) else None
+        if item is not first:
+            self._parts.appendleft(joined)
+
     def _decode(self, item: FetchedBatch, form: Form) -> None:
         """Add one part to `_parts`."""
         is_skipped = self.passes_over is not None and self.passes_over(item)
         content = [] if is_skipped else decode_fetched(item, self._reading, form)
         if item.cursor.times is not None:
             item.cursor.times = _widen_time_range(item.cursor.times, content)
+        if self.on_times is not None and (times := _widen_time_range(range(0), content)):
+            self.on_times(item.cursor.key, times)
         is_raw = self._has_deserializers and _has_good_records(content)
         self._parts.append(_Part(item, content, item.next_offset, is_raw))
+
+
+def _is_small(item: FetchedBatch) -> bool:
+    return item.batch.header.record_count < SMALL_RECORDS and item.size_bytes < SMALL_BYTES
 
 
 def _has_good_records(content: Records | Refused) -> bool:

@@ -7,17 +7,19 @@ coordinator, which assigns the partitions.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.member import Subscribed
-from millpond.wire.errors import UnknownPartition
+from millpond.wire.errors import UnknownPartition, UnknownTopic
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 
-Start = int | datetime | Literal["beginning", "end"]
+Offsets = Mapping[TopicPartition, int]
+"""An offset for each partition, as `list_offsets` returns them."""
+Start = int | datetime | Offsets | Literal["beginning", "end"]
 """Where a consumer starts in each partition: an offset, a time, the beginning or the end."""
 Stop = int | datetime | Literal["end"]
 """Where a consumer stops in each partition: an offset, a time or the end."""
@@ -59,6 +61,19 @@ def assign(view: ClusterView, subscription: Subscription) -> Assignment:
         for partition in _partition_numbers(topic, subscription.partitions)
     }
     return Assignment(wanted, tuple(name for name in subscription.topics if name not in view.topics))
+
+
+def check_partitions_exist(view: ClusterView, position: object) -> None:
+    """If `position` has offsets by partition, raise UnknownTopic or UnknownPartition for a missing one."""
+    for topic, partition in position if isinstance(position, Mapping) else ():
+        if topic not in view.topics:
+            raise UnknownTopic(topic=topic)
+        _partition_numbers(view.topics[topic], [partition])
+
+
+def start_in(key: TopicPartition, start: Start) -> Start:
+    """Return where to start in one partition. One that a mapping omits is read from its beginning."""
+    return start.get(key, "beginning") if isinstance(start, Mapping) else start
 
 
 def _partition_numbers(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]:

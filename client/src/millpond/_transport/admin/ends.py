@@ -13,10 +13,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
-from millpond._core.consumer.subscription import Stop
+from millpond._core.consumer.subscription import Offsets, Stop
 from millpond._core.mistaken_times import stop_warning
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_within_log, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.errors import OperationTimeout
@@ -91,9 +91,20 @@ async def written_ends(
 
 
 async def stop_offsets(
-    connection: Connection, questions: Iterable[OffsetQuestion], ends: Logs, stop: Stop, deadline: Deadline
+    connection: Connection,
+    questions: Iterable[OffsetQuestion],
+    ends: Logs,
+    stop: Stop | Offsets,
+    deadline: Deadline,
 ) -> dict[TopicPartition, int]:
-    """Resolve the option `stop` to the first offset that is not read, which is at most the one in `ends`."""
+    """Resolve the option `stop` to the first offset that is not read, which is at most the one in `ends`.
+
+    A partition that a mapping omits is not read. An offset in it must be within the log.
+    """
+    if isinstance(stop, Mapping):
+        for key, end in ends.items():
+            check_within_log(key, stop.get(key, 0), end)
+        return {key: min(stop.get(key, 0), end.high_watermark) for key, end in ends.items()}
     if isinstance(stop, datetime):
         timed = [question._replace(timestamp=milliseconds(stop)) for question in questions]
         found = await list_offsets(connection, timed, with_time_for_one_attempt(connection, deadline))

@@ -117,6 +117,18 @@ class OffsetAnswer(NamedTuple):
         return self.high_watermark if self.offset is None else self.offset
 
 
+def check_within_log(key: TopicPartition, offset: int, log: OffsetAnswer) -> None:
+    """Raise OffsetOutOfRange if an offset is past the end of the log."""
+    if offset > log.log_end:
+        raise OffsetOutOfRange(
+            topic=key.topic,
+            partition=key.partition,
+            offset=offset,
+            log_start=log.log_start,
+            log_end=log.log_end,
+        )
+
+
 def leadership_of(log: OffsetAnswer) -> int | None:
     """Return the start of a leader and its epoch, as one number. While that stays, the log only grows."""
     epoch = log.epoch_for(log.high_watermark)

@@ -16,7 +16,8 @@ from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Partition, Position
-from millpond._core.consumer.subscription import Start
+from millpond._core.consumer.subscription import Start, start_in
+from millpond._core.consumer.time_range import expired_warning
 from millpond._core.mistaken_times import time_resembling
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
 from millpond._transport.connection import Connection
@@ -117,7 +118,7 @@ class Beginnings:
             answer = answers.get(key)
             is_known = position is not None or answer is not None
             if position is None:
-                start = self._start if partition in from_start_option else "beginning"
+                start = start_in(key, self._start) if partition in from_start_option else "beginning"
                 offset = start_offset(start, answer)
                 self._check_not_a_time(offset, answer)
                 position = Position(offset, None if answer is None else answer.epoch_for(offset))
@@ -228,11 +229,20 @@ class Beginnings:
             OffsetQuestion(view.topics[key.topic], key.partition, timestamp) for key in partitions.values()
         ]
         deadline = self._connection.deadline(min(ATTEMPT_SECONDS, self._trouble_timeout))
-        return await list_offsets(self._connection, questions, deadline)
+        answers = await list_offsets(self._connection, questions, deadline)
+        if timestamp is not None:
+            warn_if_expired(answers)
+        return answers
+
+
+def warn_if_expired(answers: Mapping[TopicPartition, OffsetAnswer]) -> None:
+    """Warn if records after the time that the leaders were asked for may have been deleted."""
+    if keys := [key for key, log in answers.items() if log.log_start >= log.of_time > 0]:
+        _log.warning("%s", expired_warning(keys))
 
 
 def start_offset(start: Start, answer: OffsetAnswer | None) -> int:
-    """Resolve the `start` option to an offset. "end" and a time need the leader's `answer`."""
+    """Resolve one partition's `start` to an offset. "end" and a time need the leader's `answer`."""
     if isinstance(start, int):
         return start
     if start == "beginning":

@@ -15,7 +15,7 @@ from millpond._core.consumer.assignment import Assignment
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
-from millpond._core.consumer.subscription import Stop
+from millpond._core.consumer.subscription import Offsets, Stop
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import stop_offsets
 from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
@@ -76,7 +76,7 @@ class GroupEnd:
         """Whether this member has read its partitions to the end, and others have committed the rest."""
         return self._is_reached and self._ends_moved_at_search == self._fetcher.ends_moved
 
-    async def find(self, stop: Stop, deadline: Deadline) -> None:
+    async def find(self, stop: Stop | Offsets, deadline: Deadline) -> None:
         """Find where each partition stops, and raise the limits of the cursors to there. Raises as
         `find_ends`.
         """

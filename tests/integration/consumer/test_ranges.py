@@ -1,0 +1,138 @@
+"""Reads for data frames and sinks: joined batches, ranges of offsets and times, and manual commits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from millpond import TopicPartition, group_consumer
+from millpond._core.consumer import reader
+from millpond.errors import DeserializationError, OffsetOutOfRange, UnknownPartition
+from tests.support.waiting import until
+
+NOON = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=12)
+HOUR = timedelta(hours=1)
+
+
+async def send_singly(client, name, values, partition=0):
+    async with client.producer() as producer:
+        for value in values:
+            await producer.send(name, value, partition=partition)
+
+
+async def places(client, name, **options):
+    async with client.consumer(name, **options) as consumer:
+        return sorted([(record.partition, record.offset) async for record in consumer])
+
+
+def warnings_in(caplog):
+    count = sum(record.levelno == logging.WARNING for record in caplog.records if record.name == "millpond")
+    caplog.clear()
+    return count
+
+
+async def test_small_batches_are_joined_up_to_a_bound_and_around_markers(client, name, monkeypatch):
+    monkeypatch.setattr(reader, "JOINED_RECORDS", 4)
+    await client.admin.create_topic(name, partitions=1)
+    await send_singly(client, name, [b"0", b"1"])
+    async with client.producer(transactional_id=name) as producer:
+        with suppress(KeyError):
+            async with producer.transaction():
+                await producer.send(name, b"aborted")
+                raise KeyError
+    await send_singly(client, name, [b"2", b"3", b"4", b"bad", b"5", b"6"])
+    async with client.consumer(name, group=name, stop="end", value_deserializer=int) as consumer:
+        await until(lambda: all(cursor.fetched_all for cursor in consumer._fetcher.cursors.values()))
+        batches = consumer.batches()
+        first = await anext(batches)
+        assert (first.values, first.offsets) == ([0, 1, 2, 3], [0, 1, 4, 5])
+        assert consumer.position(name, 0) == first.next_offset == 6
+        assert (await anext(batches)).values == [4]
+        with pytest.raises(DeserializationError):
+            await anext(batches)
+        assert [batch.values async for batch in batches] == [[5, 6]]
+
+
+def test_read_all_in_a_group_commits_only_when_asked(sync_client, name):
+    sync_client.admin.create_topic(name, partitions=2)
+    with sync_client.producer() as producer:
+        producer.send_many(name, [b"v"] * 10, keys=[b"%d" % number for number in range(10)])
+    assigned, counts = [], []
+    for commits in False, True, True:
+        options = {"group": name, "commit": "manual", "stop": "end", "on_assign": assigned.extend}
+        with sync_client.consumer(name, **options) as consumer:
+            counts.append(len(consumer.read_all()))
+            if commits:
+                consumer.commit()
+    assert counts == [10, 10, 0]
+    assert assigned
+
+
+async def test_two_members_in_read_all_do_not_wait_for_each_other(client, name, monkeypatch):
+    monkeypatch.setattr(group_consumer, "COMMIT_SECONDS", 1.0)
+    await client.admin.create_topic(name, partitions=2)
+    for partition in 0, 1:
+        await send_singly(client, name, [b"v"], partition)
+    options = {"group": name, "commit": "manual", "stop": "end", "session_timeout": 2.0}
+    async with client.consumer(name, **options) as one, client.consumer(name, **options) as other:
+        await until(lambda: len(one.assignment) == len(other.assignment) == 1)
+        assert list(map(len, await asyncio.gather(one.read_all(), other.read_all()))) == [1, 1]
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+async def test_offsets_by_partition_repeat_a_run(client, name, in_group):
+    await client.admin.create_topic(name, partitions=3)
+    for partition in range(3):
+        await send_singly(client, name, [b"v"] * 2, partition)
+    ends = await client.admin.list_offsets(name, at="end", partitions=[0, 1])
+    await send_singly(client, name, [b"later"])
+    options = {"group": name if in_group else None, "start": {(name, 0): 1}}
+    assert await places(client, name, stop=ends, **options) == [(0, 1), (1, 0), (1, 1)]
+    options = {"group": f"{name}-2" if in_group else None, "start": ends}
+    assert await places(client, name, stop="end", **options) == [(0, 2), (2, 0), (2, 1)]
+
+
+@pytest.mark.parametrize("option", ["start", "stop"])
+async def test_offsets_that_cannot_be_followed_are_rejected(client, name, option):
+    await client.admin.create_topic(name, partitions=1)
+    for offsets, error in (
+        ({0: 0}, TypeError),
+        ({(name, 0): "0"}, TypeError),
+        ({(name, 0): -1}, ValueError),
+        ({("other", 0): 0}, ValueError),
+        ({(name, 1): 0}, UnknownPartition),
+        ({TopicPartition(name, 0): 1}, OffsetOutOfRange),
+    ):
+        with pytest.raises(error):
+            await places(client, name, **{"stop": "end", option: offsets})
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+async def test_a_start_time_before_the_oldest_record_warns_if_records_were_deleted(
+    client, name, caplog, in_group
+):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        await producer.send_many(name, [b"v"] * 3, timestamps=[NOON + hours * HOUR for hours in (1, 2, 3)])
+    found = []
+    for trimmed, hours in (0, 0), (1, 0), (1, 2.5):
+        await client.admin.trim_topic(name, before=trimmed)
+        group = f"{name}-{len(found)}" if in_group else None
+        rows = await places(client, name, group=group, start=NOON + hours * HOUR, stop="end", on_gap="raise")
+        found.append((len(rows), warnings_in(caplog)))
+    assert found == [(3, 0), (2, 1), (1, 0)]
+
+
+@pytest.mark.parametrize(("late_minutes", "warnings"), [(5, 0), (7, 1)])
+async def test_records_far_outside_a_time_range_warn_once(client, name, caplog, late_minutes, warnings):
+    await client.admin.create_topic(name, partitions=1)
+    late = NOON - timedelta(minutes=late_minutes)
+    async with client.producer() as producer:
+        for timestamp in NOON, late, late, NOON + HOUR:
+            await producer.send(name, b"v", timestamp=timestamp)
+    assert len(await places(client, name, start=NOON, stop=NOON + HOUR)) == 3
+    assert warnings_in(caplog) == warnings
