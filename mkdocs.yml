@@ -45,6 +45,7 @@ nav:
           - examples/README.md
           - examples/assistant/README.md
           - examples/bank/README.md
+          - examples/delta-lake/README.md
           - examples/django-site/README.md
           - examples/emails/README.md
           - examples/image-workers/README.md
@@ -92,6 +93,7 @@ nav:
           - streams/topics.md
           - streams/producing.md
           - streams/consuming.md
+          - streams/data-frames.md
           - streams/groups.md
           - streams/transactions.md
           - streams/tables.md

@@ -1,0 +1,72 @@
+"""Copy a topic into a Delta Lake table, exactly once: python sink.py TOPIC TABLE [--follow]."""
+
+import argparse
+import time
+
+from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
+from deltalake.exceptions import CommitFailedError
+
+import millpond.sync
+from millpond import TopicPartition
+from millpond.errors import OffsetOutOfRange
+
+RECORDS_MAX = 100_000  # from each partition in one commit, which limits memory
+
+
+def copy(
+    client: millpond.sync.Client, topic: str, table: DeltaTable, ends: dict[TopicPartition, int]
+) -> bool:
+    """Append the next records before `ends` in one commit. Return False if there are none."""
+    topic_id = client.admin.describe_topic(topic).id
+    identity = Transaction(f"millpond/{topic}/id", topic_id.int % 2**63)
+    stored_id = table.transaction_version(identity.app_id)
+    if stored_id is None:
+        start = client.admin.list_offsets(topic, at="beginning")
+    elif stored_id == identity.version:
+        start = {key: table.transaction_version(f"millpond/{topic}/{key.partition}") or 0 for key in ends}
+    else:
+        raise SystemExit(f"topic {topic} was recreated, so the table's offsets do not apply; use a new table")
+
+    stop = {key: min(end, start[key] + RECORDS_MAX) for key, end in ends.items()}
+    with client.consumer(topic, start=start, stop=stop, on_gap="raise") as consumer:
+        records = consumer.read_all()
+        reached = {key: consumer.position(*key) for key in start}
+    if client.admin.describe_topic(topic).id != topic_id:
+        raise SystemExit(f"topic {topic} was recreated while it was read; use a new table")
+    if reached == start:
+        return False
+
+    # The commit fails if another run has changed these offsets since `table` was loaded.
+    offsets = [Transaction(f"millpond/{topic}/{key.partition}", offset) for key, offset in reached.items()]
+    commit = CommitProperties(app_transactions=[identity, *offsets])
+    write_deltalake(table, records, mode="append", commit_properties=commit)
+    print(f"committed {len(records)} rows", flush=True)
+    return True
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("topic")
+    parser.add_argument("table")
+    parser.add_argument("--follow", action="store_true", help="keep running, and copy new records")
+    parser.add_argument("--interval", type=float, default=10, help="seconds between commits with --follow")
+    options = parser.parse_args()
+    with millpond.sync.connect() as client:
+        with client.consumer(options.topic, stop={}) as nothing:  # an empty result has the table's schema
+            write_deltalake(options.table, nothing.read_all(), mode="ignore")
+        while True:
+            ends = client.admin.list_offsets(options.topic, at="end")
+            try:
+                while copy(client, options.topic, DeltaTable(options.table), ends):
+                    pass
+            except CommitFailedError:
+                continue  # another run was faster, so resume from its offsets
+            except OffsetOutOfRange as error:
+                raise SystemExit(f"the topic has a gap after the table's last rows: {error}") from None
+            if not options.follow:
+                return
+            time.sleep(options.interval)
+
+
+if __name__ == "__main__":
+    main()
