@@ -45,6 +45,7 @@ def copy(
 
 
 def main() -> None:
+    """Copy the records that exist now, or with `--follow` all that arrive."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("topic")
     parser.add_argument("table")

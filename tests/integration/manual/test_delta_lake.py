@@ -8,7 +8,7 @@ import runpy
 import sys
 from contextlib import suppress
 
-import pyarrow
+import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 from deltalake.exceptions import CommitFailedError
@@ -21,7 +21,7 @@ SINK = ROOT / "docs/examples/delta-lake/sink.py"
 
 
 def places_in(table) -> list[tuple[int, int]]:
-    rows = pyarrow.table(DeltaTable(table).scan(columns=["partition", "offset"])).to_pylist()
+    rows = pa.table(DeltaTable(table).scan(columns=["partition", "offset"])).to_pylist()
     return sorted((row["partition"], row["offset"]) for row in rows)
 
 

@@ -236,3 +236,30 @@ def test_the_fastapi_application_of_the_guide_connects_to_the_fixture(project: p
         if code.startswith("# "):
             (project.path / code.split()[1]).write_text(code)
     project.runpytest_subprocess(timeout=100).assert_outcomes(passed=1)
+
+
+LOADS_DOTENV = """
+import os
+import pytest
+
+@pytest.fixture(scope="{scope}")
+def app():
+    os.environ.setdefault("MILLPOND_BOOTSTRAP", "live.invalid:1")
+
+def test_without_the_cluster(app):
+    pass
+
+def test_with_the_cluster(app, millpond_cluster):
+    assert (os.environ["MILLPOND_BOOTSTRAP"] == millpond_cluster.bootstrap) == {is_replaced}
+"""
+
+
+@pytest.mark.parametrize(("scope", "warnings"), [("function", 0), ("session", 1)])
+def test_an_address_that_an_earlier_test_loaded_is_replaced_or_reported(
+    project: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, scope: str, warnings: int
+) -> None:
+    monkeypatch.delenv("MILLPOND_BOOTSTRAP")
+    project.makepyfile(LOADS_DOTENV.format(scope=scope, is_replaced=not warnings))
+    project.runpytest_subprocess("-W", "error::pytest.PytestWarning").assert_outcomes(
+        passed=2, warnings=warnings
+    )

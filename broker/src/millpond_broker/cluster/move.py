@@ -70,8 +70,8 @@ def plan_move(files: Files, directory: Path, broker_id: int, configured: Mapping
     raise InvalidConfig(
         key="cluster.voters",
         reason="this voter has begun to move to new addresses, so it needs new addresses for itself and a"
-        f" majority of the voters {sorted(image.voters)}. If it is not a copy, and no other voter has started"
-        f" at a new address, you can cancel the move by deleting {directory / MOVING}",
+        f" majority of the voters {sorted(image.voters)}. If it is not a copy, and only a minority has"
+        f" started at new addresses, you can cancel the move by deleting {directory / MOVING}",
     )
 
 
@@ -137,7 +137,12 @@ async def _agree(
             await log.propose(move.command(), REQUEST_SECONDS_MAX)
         if loop.time() >= log_at:
             log_at = loop.time() + LOG_SECONDS
-            event(_log, logging.WARNING, "cluster_move_waits", voters=sorted(move.new))
+            event(
+                _log,
+                logging.WARNING,
+                "cluster_move_waits",
+                voters=[f"{key}@{it}" for key, it in sorted(move.new.items())],
+            )
         with suppress(TimeoutError):
             await asyncio.wait_for(log.failed(), POLL_SECONDS)
     return log.snapshot()

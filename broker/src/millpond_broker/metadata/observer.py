@@ -19,6 +19,7 @@ from millpond.wire.errors import NotADataDirectory, UnsupportedFormat
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.takeover import supersedes
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
+from millpond_broker.core.metadata.brokers import without_left_behind
 from millpond_broker.metadata.command_codec import decode, decode_snapshot
 from millpond_broker.metadata.observer_feed import PROGRESS_SECONDS, voter_addresses
 from millpond_broker.observe.logs import event
@@ -151,7 +152,8 @@ class Observer:
 
     def _candidate_voters(self) -> list[Target]:
         """Return the known voters, and the configured ones, some of which may have become voters."""
-        known = {**self._configured, **self._reported_voters, **dict(voter_addresses(self.image))}
+        configured = without_left_behind(self._configured, self.image)
+        known = {**configured, **self._reported_voters, **dict(voter_addresses(self.image))}
         return [Target(key, address) for key, address in known.items() if key != self._broker_id]
 
     async def _follow(self, target: Target) -> str | None:

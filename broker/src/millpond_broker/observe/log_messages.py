@@ -62,7 +62,8 @@ MESSAGES: Final[Mapping[str, str]] = {
     "replicas_still_behind": "The broker is stopping before other replicas have caught up, so some"
     " partitions may reject acks=all writes.",
     "cluster_moving": "Most voters have new addresses, so this broker no longer uses the earlier ones.",
-    "cluster_move_waits": "This broker is waiting for a majority of the voters at their new addresses.",
+    "cluster_move_waits": "This broker is waiting until a majority of the voters can reach each other, and"
+    " this broker, at the listed addresses.",
     "taken_over": "This broker has taken over the cluster and now runs it alone.",
     "vote_not_regained": "This broker could not become a voter again after losing its disk; it retries.",
     # Metadata

@@ -420,11 +420,14 @@ def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
 
     absent = those(runs=False, is_heard=False)
     may_run = not status.current or any(isinstance(silent[each.id], TimedOut) for each in absent)
+    start = "start them: millpond broker --config FILE. Their logs say why they ended"
+    if any(each.address.startswith("unknown.invalid:") for each in absent):
+        start = 'start them at new addresses, as in "Move the whole cluster" in the scaling guide'
     yield from problem(
         "not_running",
         absent,
         "not reached" if may_run else "not running",
-        "start them: millpond broker --config FILE. Their logs say why they ended",
+        start,
     )
     wait = "check again in some seconds; brokers that are down are then shown as such"
     if (voters := _count_voters(status)).are_few:
@@ -530,7 +533,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         "correct broker.advertise in their configuration: clients are sent there",
     ),
     "duplicate_broker": (
-        "warning of a duplicate broker",
+        "that found a duplicate broker",
         'stop the process that runs on the copy; see "Two processes claim one broker" in the runbook',
     ),
     "certificate": (

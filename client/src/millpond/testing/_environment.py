@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import warnings
 from collections.abc import Generator, Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -36,6 +37,8 @@ class ClusterEnvironment:
 
     def __init__(self) -> None:
         self._inherited: dict[str, str] = {}
+        self._set_by_fixtures: set[str] = set()
+        """The names that fixtures with a wider scope than one test have added to the environment."""
         self._active: Variables = {}
         """The variables of the cluster in use. Empty outside its tests."""
         self._undo: dict[str, tuple[str | None, str | None]] = {}
@@ -49,26 +52,33 @@ class ClusterEnvironment:
         """Variables that were set on import, for example from a `.env` file, count as inherited."""
         self._inherited = dict(os.environ)
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_protocol(self, nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    @pytest.hookimpl(hookwrapper=True)  # `wrapper=True` needs pluggy 1.1
+    def pytest_runtest_protocol(self, nextitem: pytest.Item | None) -> Generator[None, object, None]:
         """Restore the environment after a test. Between two tests of a cluster, connections stay open."""
-        try:
-            return (yield)
-        finally:
-            self._requests.clear()
-            self._switch(self._active if _FIXTURE in getattr(nextitem, "fixturenames", ()) else {})
+        yield
+        self._requests.clear()
+        self._switch(self._active if _FIXTURE in getattr(nextitem, "fixturenames", ()) else {})
+        if not self._active:  # later tests inherit what this one has left, such as a `.env` file's variables
+            added = os.environ.keys() - self._inherited.keys() - self._set_by_fixtures
+            self._inherited |= {name: os.environ[name] for name in added}
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_fixture_setup(self, request: pytest.FixtureRequest) -> Generator[None, Any, object]:
+    @pytest.hookimpl(hookwrapper=True)
+    def pytest_fixture_setup(self, request: pytest.FixtureRequest) -> Generator[None, Any, None]:
         """Track a cluster and its dependents. As a hook, this also covers fixtures that override ours."""
         after_teardown = ExitStack()
         request.addfinalizer(after_teardown.close)  # finalizers run in reverse order
-        value = yield
+        names_before = set(os.environ) if request.scope != "function" else None
+        outcome = yield
+        if outcome.excinfo is not None:
+            return
+        value = outcome.get_result()
+        if names_before is not None:
+            self._set_by_fixtures |= os.environ.keys() - names_before
         if is_cluster := request.fixturename == _FIXTURE and hasattr(value, "_variables"):
             self._patch_pytest(request.config)
             self._switch(_variables_of(value, self._inherited))
         if not (variables := self._active):
-            return value
+            return
         key = str(request.fixturename), id(value)
         if is_cluster or request in self._requests:
             self._users[key] = variables
@@ -87,7 +97,6 @@ class ClusterEnvironment:
                 self._undo[_BOOTSTRAP] = undo_address
 
         request.addfinalizer(before_teardown)
-        return value
 
     def _patch_pytest(self, config: pytest.Config) -> None:
         """Wrap two methods for which pytest has no hook, until the end of the run."""
@@ -122,6 +131,8 @@ class ClusterEnvironment:
         self._undo = {name: (wanted[name], originals[name]) for name in variables}
         _update({name: value for name, value in wanted.items() if name not in chosen})
         previous, self._active = self._active, variables
+        if variables and not previous and os.environ[_BOOTSTRAP] != variables[_BOOTSTRAP]:
+            _warn_of_other_cluster()
         # A dependent fixture may run a worker in a thread, which must not reconnect to the inherited cluster.
         has_dependents = any(name != _FIXTURE for name, _ in self._users)
         if variables != previous and (variables or not has_dependents):
@@ -138,6 +149,17 @@ def _variables_of(cluster: LocalCluster, inherited: Mapping[str, str]) -> Variab
     }
     own = cluster._variables()  # noqa: SLF001 - it is not for programs
     return {**dict.fromkeys([*unset, "MILLPOND_FROM"]), **celery_urls, **own}
+
+
+def _warn_of_other_cluster() -> None:
+    """Warn, but never fail the test: it may use a second cluster on purpose."""
+    with warnings.catch_warnings(action="always"):
+        warnings.warn(
+            f"a fixture has set {_BOOTSTRAP}={os.environ[_BOOTSTRAP]}, so millpond.connect() does not reach"
+            f" {_FIXTURE}. If that fixture loads a .env file, make it depend on {_FIXTURE}",
+            pytest.PytestWarning,
+            stacklevel=1,
+        )
 
 
 def _update(variables: Variables) -> None:

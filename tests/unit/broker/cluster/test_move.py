@@ -10,9 +10,11 @@ import pytest
 
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.cluster.move import end_move, plan_move
-from millpond_broker.core.metadata.commands import Envelope, InitCluster, RegisterBroker, Voter
+from millpond_broker.core.metadata.brokers import move_cluster, without_left_behind
+from millpond_broker.core.metadata.commands import Envelope, InitCluster, MoveCluster, RegisterBroker, Voter
 from millpond_broker.metadata.command_codec import encode
 from millpond_broker.metadata.raft_log import Entry, EntryKind
+from millpond_broker.metadata.single_voter import replayed
 from millpond_broker.metadata.store import Store, format_directory
 from tests.sim.disk import SimFiles
 
@@ -53,6 +55,7 @@ def dialed(disk: SimFiles, configured: str) -> str | None:
         pytest.param("abc", "ayz", "xyz", None, id="last-voter-moves"),
         pytest.param("abc", "abc", "ayz", None, id="own-address-is-not-new"),
         pytest.param("abc", "abc", "x--yz", None, id="file-adds-no-voters"),
+        pytest.param("abc", "abc", "xyzd", "xyz", id="voter-added-after-the-copy"),
         pytest.param("abcde", "abcde", "xyzde", "xyz", id="three-of-five"),
         pytest.param("abcde", "abcde", "xy---", None, id="file-shrinks-no-quorum"),
         pytest.param("a", "a", "x", None, id="only-broker"),
@@ -76,3 +79,13 @@ def test_a_move_outlasts_a_power_loss_and_an_earlier_configuration():
     assert dialed(disk, "xyw") == "xyw", "a typo can be corrected"
     end_move(disk, DATA, None)
     assert dialed(disk, "abc") is None
+
+
+def test_the_configured_address_of_a_broker_that_has_not_followed_a_move_is_ignored():
+    store = Store.open(disk_of("abc", "abcd"), DATA)
+    with closing(store.raft_log):
+        before = replayed(store)
+    after, _ = move_cluster(before, 9, MoveCluster((Voter(1, "", "x"), Voter(2, "", "y"))))
+    configured = dict(enumerate("xycd", 1))
+    assert without_left_behind(configured, before) == configured
+    assert without_left_behind(configured, after) == {1: "x", 2: "y"}

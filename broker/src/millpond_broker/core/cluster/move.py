@@ -33,8 +33,9 @@ class Move:
 
     @property
     def new(self) -> dict[int, str]:
-        """The configured addresses that are new. A moving voter connects to no others."""
-        return {key: it for key, it in self.configured.items() if it not in self.earlier.get(key, ())}
+        """The new addresses of this voter and of the brokers that it knows. It dials no others."""
+        known = {self.broker_id: [], **self.earlier}
+        return {key: it for key, it in self.configured.items() if key in known and it not in known[key]}
 
     def is_whole(self, image: MetadataImage) -> bool:
         """Whether this voter and a majority of the voters have new addresses."""

@@ -6,7 +6,7 @@ The `why_not_…` functions check a command before it enters the log.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -145,6 +145,12 @@ def move_cluster(image: MetadataImage, _index: int, command: MoveCluster) -> tup
         for key, broker in image.brokers.items()
     }
     return replace(image, voters=frozen(voters), brokers=frozen(brokers)), Applied()
+
+
+def without_left_behind(configured: Mapping[int, str], image: MetadataImage) -> dict[int, str]:
+    """Return the configured addresses, except those of brokers that have not followed a move (rule 78)."""
+    left_behind = {key for key, broker in image.brokers.items() if broker.peer_address == UNKNOWN_ADDRESS}
+    return {key: address for key, address in configured.items() if key not in left_behind}
 
 
 def register_broker(

@@ -25,6 +25,7 @@ from crc32c import crc32c
 
 from millpond.wire.errors import NotADataDirectory, StorageFull
 from millpond_broker.core.metadata.apply import EMPTY, CommandResult, MetadataImage, apply
+from millpond_broker.core.metadata.brokers import without_left_behind
 from millpond_broker.core.metadata.commands import AddVoter, InitCluster
 from millpond_broker.core.metadata.commands import Voter as VoterRecord
 from millpond_broker.core.metadata.image import UNKNOWN_ADDRESS
@@ -250,7 +251,10 @@ class Voter:
             if (broker := self._image.brokers.get(key)) is None or broker.address == UNKNOWN_ADDRESS
         }
         stored = {} if self._is_moving else {**in_log, **registered, **corrected}
-        addresses = {**self._configured, **self._heard_addresses, **stored}
+        configured = (
+            self._configured if self._is_moving else without_left_behind(self._configured, self._image)
+        )
+        addresses = {**configured, **self._heard_addresses, **stored}
         addresses.pop(self._broker_id, None)
         return addresses
 
