@@ -29,6 +29,7 @@ def plan_moves(world: World, replacer: Replacer, *, seed: int, seconds: float) -
         members = [host for host in hosts if not host.is_gone and host.host_id not in replacer.removed]
         if replacer.is_busy or not all(_knows_members(host, members) for host in members):
             return
+        stored = members[0]._voter.image.voters
         for host in hosts:
             world.end(host.host_id, random.choice(("stop", "kill", "power")))
             host.is_gone |= host not in members
@@ -39,7 +40,7 @@ def plan_moves(world: World, replacer: Replacer, *, seed: int, seconds: float) -
         for host in members:
             host.known = dict(addresses)
             if len(members) > 2:  # the others are still a majority
-                mistakes = ("", "typo:1", record_of(odd, world.site - 1).address, addresses[odd])
+                mistakes = ("", "typo:1", stored[odd].address, addresses[odd])
                 host.known[odd] = random.choice(mistakes)
                 host.known = {key: address for key, address in host.known.items() if address}
             world.after(random.random() * START_SECONDS_MAX, lambda key=host.host_id: world.start(key))
@@ -53,4 +54,5 @@ def _knows_members(host: VoterHost, members: list[VoterHost]) -> bool:
     voter = host._voter
     if voter is None or MOVING in host.disk.list(DATA):
         return False
-    return voter.image.voters.keys() == {member.host_id for member in members}
+    has_all_members = voter.image.voters.keys() == {member.host_id for member in members}
+    return has_all_members and voter.voters == voter.image.voters
