@@ -304,16 +304,18 @@ class Client(Closing):
                 later. Not allowed with `group`.
             pattern: A regular expression that selects topics by their whole name, including topics created
                 later.
-            start: Where to start in each partition: `"beginning"`, `"end"`, an offset, or a timezone-aware
-                `datetime`. Partitions created later are read from the beginning. In a group, this applies
+            start: Where to start in each partition: `"beginning"`, `"end"`, an offset, a timezone-aware
+                `datetime`, or offsets by partition as `Admin.list_offsets` returns them. Partitions that are
+                created later, or that the offsets omit, are read from the beginning. In a group, this applies
                 only to partitions without a committed offset.
             stop: Where iteration ends; `None` keeps waiting for new records. `"end"` stops after everything
                 that was committed when the consumer opened, and not in the middle of a transaction. Opening
                 then waits for open transactions, and raises `OperationTimeout` if one blocks other records
                 for longer than the client's timeout. An offset or a `datetime` ends each partition earlier:
-                before that offset, or before the first record at or after that time. In a group, each member
-                has its own end and waits until the group has read up to it, so close members that have
-                finished.
+                before that offset, or before the first record at or after that time. With offsets by
+                partition, omitted partitions are not read, and an offset past the end raises
+                `OffsetOutOfRange`. In a group, each member has its own end and waits until the group has read
+                up to it, so close members that have finished.
             on_bad_record: What to do when a deserializer fails. `"raise"` raises `DeserializationError` and
                 moves past the record. `"deliver"` returns the record with its raw bytes and with `error` set.
             on_gap: What to do when retention has deleted unread records. `"warn"` logs a warning and counts

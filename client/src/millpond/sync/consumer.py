@@ -135,8 +135,11 @@ class Consumer(Closing, Generic[K, V]):
     def batches(self) -> Iterator[RecordBatch[K, V]]:
         """Iterate over batches of records in columnar form. This is the fastest way to read.
 
-        Iteration ends at `stop`; without `stop`, it keeps waiting for new records. In a consumer group, a
-        batch counts as processed when you request the next one.
+        Iteration ends at `stop`; without `stop`, it keeps waiting for new records. Small batches that have
+        already arrived are joined.
+
+        In a consumer group, a batch counts as processed when you request the next one. To collect several
+        batches, pass `commit="manual"`, and call `commit` after you have written them.
 
         Yields:
             A `RecordBatch` with records from one partition, in offset order.
@@ -167,11 +170,14 @@ class Consumer(Closing, Generic[K, V]):
         Requires the `arrow` extra. If reading fails partway, call it again: it resumes, and the result
         includes the records read before the error.
 
+        In a consumer group, pass `commit="manual"`, write the records, and then call `commit`. If other
+        members are running, the result has only the records that this member has read.
+
         Returns:
             The records, ready for a data frame: `polars.DataFrame(consumer.read_all())`.
 
         Raises:
-            InvalidConfig: The consumer has no `stop`, or has a `group` or a deserializer.
+            InvalidConfig: The consumer has no `stop`, commits automatically, or has a deserializer.
             ImportError: The `arrow` extra is not installed.
         """
         self._check()

@@ -12,9 +12,10 @@ from millpond.wire.errors import InvalidConfig
 from millpond_broker.cluster.move import end_move, plan_move
 from millpond_broker.core.metadata.brokers import move_cluster, without_left_behind
 from millpond_broker.core.metadata.commands import Envelope, InitCluster, MoveCluster, RegisterBroker, Voter
-from millpond_broker.metadata.command_codec import encode
+from millpond_broker.metadata.command_codec import encode, encode_snapshot
 from millpond_broker.metadata.raft_log import Entry, EntryKind
 from millpond_broker.metadata.single_voter import replayed
+from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, format_directory
 from tests.sim.disk import SimFiles
 
@@ -89,3 +90,15 @@ def test_the_configured_address_of_a_broker_that_has_not_followed_a_move_is_igno
     configured = dict(enumerate("xycd", 1))
     assert without_left_behind(configured, before) == configured
     assert without_left_behind(configured, after) == {1: "x", 2: "y"}
+
+
+def test_no_entry_from_before_a_move_is_left_for_a_new_voter_to_replay():
+    disk = disk_of("abc", "abc")
+    dialed(disk, "xyz")
+    store = Store.open(disk, DATA)
+    with closing(store.raft_log):
+        image = replayed(store)
+    end_move(disk, DATA, Snapshot(image.version, 1, encode_snapshot(image)))
+    disk.crash()
+    with closing(Store.open(disk, DATA).raft_log) as log:
+        assert (log.first_index, log.entries(1)) == (image.version + 1, [])
