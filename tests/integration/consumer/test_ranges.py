@@ -136,3 +136,4 @@ async def test_records_far_outside_a_time_range_warn_once(client, name, caplog, 
             await producer.send(name, b"v", timestamp=timestamp)
     assert len(await places(client, name, start=NOON, stop=NOON + HOUR)) == 3
     assert warnings_in(caplog) == warnings
+    assert (await places(client, name, start=NOON + HOUR, stop=NOON), warnings_in(caplog)) == ([], 1)

@@ -39,7 +39,10 @@ _COMPRESSED_FORMATS: Final[Mapping[bytes, str]] = MappingProxyType(
     }
 )
 """The first bytes of compressed files, and what to do with each format."""
-_WITH_POLARS: Final = "python -c \"import sys, polars; polars.{}('FILE').write_ndjson(sys.stdout.buffer)\""
+_WITH_POLARS: Final = (
+    "python -c \"import sys, polars as pl; pl.{}('FILE').cast({{pl.Binary: pl.String}})"
+    '.write_ndjson(sys.stdout.buffer)"'
+)
 _WITH_PANDAS: Final = "python -c \"import pandas; print(pandas.{}('FILE').to_json(orient='records'))\""
 _ARROW_MARKER: Final = b"\xff\xff\xff\xff"
 _ARROW_STREAM: Final = re.compile(_ARROW_MARKER + rb"...\0[^\0]\0\0\0", re.DOTALL)

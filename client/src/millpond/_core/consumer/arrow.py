@@ -47,6 +47,9 @@ class ArrowRecords:
     def __len__(self) -> int:
         return self._count
 
+    def __repr__(self) -> str:
+        return f"<ArrowRecords: {len(self):,} rows; pass them to polars.DataFrame or pyarrow.table>"
+
     def _add(self, source: ArrowSource) -> None:
         self._arrays.append(struct_array(source))
         self._count += len(source.offsets)

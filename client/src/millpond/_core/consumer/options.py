@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from numbers import Integral
 from typing import Final
 
 from millpond._core.consumer.subscription import Offsets, Start, Stop, Subscription
@@ -94,10 +95,12 @@ def checked_offsets(name: str, offsets: Offsets, subscription: Subscription) -> 
     checked = {}
     for key, offset in offsets.items():
         match key:
-            case (str(topic), int(partition)) if subscription.matches(topic):
-                checked[TopicPartition(topic, partition)] = whole = checked_offset(offset, f"{name}[{key}]")
+            case (str(topic), Integral() as partition) if subscription.matches(topic):
+                checked[TopicPartition(topic, int(partition))] = whole = checked_offset(
+                    offset, f"{name}[{key}]"
+                )
                 _check_position(f"{name}[{key}]", whole, ())
-            case (str(topic), int()):
+            case (str(topic), Integral()):
                 raise ValueError(f"{name} has offsets of topic {topic!r}, which this consumer does not read")
             case _:
                 raise TypeError(f"the keys of {name} must be like TopicPartition('orders', 0), not {key!r}")
