@@ -18,6 +18,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
+from millpond._core.avro_branches import has_ambiguous_union, with_named_branches
 from millpond._core.models import is_model, union_members
 from millpond._core.nested_times import with_plain_times
 from millpond._core.serdes import SerdeContext
@@ -269,6 +270,8 @@ class Avro(_SchemaSerde[T]):
         self._library = fastavro
         self._parsed: dict[int, Any] = {}
         """The schemas to write with, by their ids."""
+        self._ambiguous: dict[int, Type] = {}
+        """Those of them in which the class of a value has to select the branch of a union."""
         self._readers: dict[int, Reader] = {}
         """The readers that decode values, by the id of the schema with which a value was written."""
 
@@ -293,6 +296,8 @@ class Avro(_SchemaSerde[T]):
             except (ValueError, self._library.validation.ValidationError):  # such as for pandas' NaT
                 plain = with_plain_times(plain)
                 self._library.validate(plain, schema, raise_errors=True)
+            if version.id in self._ambiguous:
+                plain = with_named_branches(self._ambiguous[version.id], plain, value)
             self._library.schemaless_writer(output, schema, plain)
         except self._library.validation.ValidationError as error:
             raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None
@@ -323,6 +328,8 @@ class Avro(_SchemaSerde[T]):
         assert version.schema is not None, "this is not a list"
         its = await avro_type(version.schema, admin)
         self._parsed[version.id] = self._library.parse_schema(document_of(its, set()))
+        if self._model is not None and has_ambiguous_union(its):
+            self._ambiguous[version.id] = its
 
     async def _fetch_reader(self, schema_id: int, admin: SchemaAdmin) -> Reader:
         schema, _ = await admin.get_schema_by_id(schema_id)

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import io
+import json
 import math
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
+import fastavro
 import pydantic
 import pytest
 
-from millpond import Json, Plain, embedded
+from millpond import Json, Plain, SerdeContext, embedded
 from millpond.errors import DeserializationError, IncompatibleSchema, InvalidRecord
 from millpond.serde import Avro, JsonSchema
 from millpond.wire.avro.from_json_schema import avro_schema_of
@@ -86,6 +89,37 @@ async def test_a_model_is_an_avro_schema(client, name, value):
         await producer.send(name, value)
     async with client.consumer(name, value_deserializer=serde, stop="end") as consumer:
         assert [record.value async for record in consumer] == [value]
+
+
+class Opened(pydantic.BaseModel):
+    state: Literal["open"] = "open"
+
+
+class Closed(pydantic.BaseModel, title="Shut door"):
+    state: Literal["closed"] = "closed"
+
+
+Change = Annotated[Opened | Closed, pydantic.Field(discriminator="state")]
+
+
+class Door(pydantic.BaseModel):
+    last: Change = pydantic.Field(alias="lastChange")
+    by_day: dict[str, list[Change]] | None
+
+
+async def test_avro_writes_a_union_member_in_the_branch_of_its_class(client, name):
+    door = Door(lastChange=Closed(), by_day={"monday": [Closed(), Opened()]})
+    serde, context = Avro(client, Door, register=True), SerdeContext(name, "value")
+    await serde.prepare(name)
+    data = serde.encode(door, context)
+    schema = json.loads((await client.admin.get_schema(f"{name}-value")).schema.text)
+    read = fastavro.schemaless_reader(io.BytesIO(data[5:]), schema, return_record_name=True)
+    branches = [branch for branch, _ in (read["lastChange"], *read["by_day"]["monday"])]
+    assert branches == ["Shut_door", "Shut_door", "Opened"]
+    fastavro.schemaless_writer(unnamed := io.BytesIO(), schema, door.model_dump(by_alias=True))
+    older = data[:5] + unnamed.getvalue()
+    assert older != data
+    assert serde.decode(data, context) == serde.decode(older, context) == door
 
 
 @pytest.mark.parametrize("kind", [Avro, JsonSchema])
@@ -178,7 +212,7 @@ def model_with(annotation, *args, **options):
     return pydantic.create_model("Model", part=(annotation, pydantic.Field(*args, **options)))
 
 
-CAT, DOG = (pydantic.create_model(kind, name=str) for kind in ("Cat", "Dog"))
+CAT, DOG = (pydantic.create_model(kind, name=(str, ...)) for kind in ("Cat", "Dog"))
 READING = make_dataclass("Reading", [("part", float | None)])
 
 
@@ -199,7 +233,7 @@ READING = make_dataclass("Reading", [("part", float | None)])
         (model_with(CAT | DOG), {"part": DOG(name="Rex")}),
         (
             model_with(Order),
-            {"part": pydantic.create_model("Gift", __base__=Order, to=str)(**dict(TEA), to="Al")},
+            {"part": pydantic.create_model("Gift", __base__=Order, to=(str, ...))(**dict(TEA), to="Al")},
         ),
     ],
     ids=[

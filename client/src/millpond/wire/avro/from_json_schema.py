@@ -37,6 +37,11 @@ def avro_schema_of(document: Mapping[str, Any], *, fills_defaults: bool = True) 
     return _Translation(document.get("$defs", {}), fills_defaults).type_of(document, "the value")
 
 
+def record_name(title: str) -> str:
+    """Return the Avro name of the class with this JSON Schema title."""
+    return re.sub(r"\W", "_", title, flags=re.ASCII)
+
+
 class _Translation:
     """Remembers the records that are defined, since Avro defines each once and then refers to its name."""
 
@@ -67,7 +72,7 @@ class _Translation:
         raise TypeError(f"Avro has no type for {where}: it needs one type for each field and list")
 
     def _record(self, schema: Mapping[str, Any]) -> Any:
-        name = re.sub(r"\W", "_", schema["title"], flags=re.ASCII)
+        name = record_name(schema["title"])
         if name in self._records:
             if self._records[name] != schema["properties"]:
                 raise TypeError(f"Avro needs different names for the two classes named {name}")
