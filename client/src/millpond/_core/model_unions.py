@@ -15,7 +15,7 @@ Rivals = Mapping[type, set[type]]
 
 def rivals_in(core_schema: Any) -> Rivals:
     """Return the rivals in a Pydantic core schema."""
-    nodes = list(_nodes(core_schema))
+    nodes = list(schema_nodes(core_schema))
     definitions = {node["ref"]: node for node in nodes if isinstance(node.get("ref"), str)}
     rivals: dict[type, set[type]] = {}
     for node in nodes:
@@ -29,7 +29,7 @@ def rivals_in(core_schema: Any) -> Rivals:
 def aliases_in(core_schema: Any) -> set[str]:
     """Return the JSON keys that a Pydantic core schema reads as aliases of fields."""
     aliases: set[str] = set()
-    for node in _nodes(core_schema):
+    for node in schema_nodes(core_schema):
         if alias := node.get("validation_alias"):  # a key, a path, or a list of paths
             paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
             aliases.update(path[0] for path in paths)
@@ -70,7 +70,8 @@ def _literals(kind: Any) -> dict[str, tuple[Any, ...]]:
     return {name: get_args(hint) for name, hint in hints.items() if get_origin(hint) is Literal}
 
 
-def _nodes(part: Any) -> Iterator[dict[str, Any]]:
+def schema_nodes(part: Any) -> Iterator[dict[str, Any]]:
+    """Yield every node of a Pydantic core schema."""
     if isinstance(part, dict):
         is_node = isinstance(part.get("type"), str)  # otherwise it maps field names to nodes
         if is_node:
@@ -78,7 +79,7 @@ def _nodes(part: Any) -> Iterator[dict[str, Any]]:
         part = [each for key, each in part.items() if not (is_node and key in ("default", "metadata"))]
     if isinstance(part, list | tuple):
         for each in part:
-            yield from _nodes(each)
+            yield from schema_nodes(each)
 
 
 def _class_of(choice: Any, definitions: Mapping[str, Any]) -> type | None:

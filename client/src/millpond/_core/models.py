@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, NewType, Union, get_args, get_origin
 TAG: Final = "@type"
 """The property that names the class of a union's value. No Python field has this name."""
 
+_SEPARATORS: Final = str.maketrans("", "", "_-. ")
 _CONTAINER: Final = re.compile(r"\b(?!Optional|Union|InitVar|Annotated)\w+\[.*\]")
 _ALLOWS_BYTES: Final = re.compile(r"\b(bytes|bytearray|memoryview|Buffer|Any|object|_empty)\b")
 
@@ -68,6 +69,15 @@ def takes_bytes(model: Any) -> bool:
         if annotation is str:
             return True  # Pydantic decodes bytes that are given for a str
     return _ALLOWS_BYTES.search(_CONTAINER.sub("", str(annotation))) is not None
+
+
+def matching_name(tag: str, names: Collection[str]) -> str | None:
+    """Return the class name that equals a tag, or else the only one that differs in case and separators."""
+    if tag in names:
+        return tag
+    folded = tag.translate(_SEPARATORS).casefold()
+    similar = [name for name in names if name.translate(_SEPARATORS).casefold() == folded]
+    return similar[0] if len(similar) == 1 else None
 
 
 def json_names(kind: Any) -> dict[str, str] | None:

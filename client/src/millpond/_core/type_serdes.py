@@ -15,7 +15,15 @@ from typing import Annotated, Any, Final, Generic, Literal, Protocol, TypeVar, U
 
 from millpond._core.key_forms import Quoted, has_plain_form
 from millpond._core.model_unions import belongs_to_rival
-from millpond._core.models import TAG, is_model, json_names, takes_bytes, underlying_type, union_members
+from millpond._core.models import (
+    TAG,
+    is_model,
+    json_names,
+    matching_name,
+    takes_bytes,
+    underlying_type,
+    union_members,
+)
 from millpond._core.typed_json import Json, decode_strictly
 from millpond._core.unknown_fields import dropped_keys
 from millpond.wire.errors import InvalidRecord
@@ -121,19 +129,30 @@ class JsonUnion(Generic[T]):
         value: T
         head, comma, rest = data.partition(b",")
         if comma and head in self._by_head:
-            value = self._by_head[head].decode(b"{" + rest)
+            member = self._by_head[head]
+            value = member.decode(data if member._has_tag_field else b"{" + rest)  # noqa: SLF001 - not for users
             return value
         fields = json.loads(data)
         if isinstance(fields, dict) and TAG in fields:
-            name = str(fields.pop(TAG))
-            if name not in self._by_name:
-                raise ValueError(f"expected {self._name}, not {name}")
-            value = self._by_name[name].decode(json.dumps(fields).encode())
+            value = self._decode_tagged(data, fields)
         elif self._untagged is not None:
             value = self._untagged.decode(data)
         else:
             value = self._decode_untagged(data, fields if isinstance(fields, dict) else ())
         return value
+
+    def _decode_tagged(self, data: bytes, fields: dict[str, Any]) -> Any:
+        from millpond._core.type_tags import parse_tagged  # noqa: PLC0415 - it imports msgspec
+
+        tag = str(fields.pop(TAG))
+        if (name := matching_name(tag, self._by_name)) is None:
+            raise ValueError(f"expected {self._name}, not {tag}")
+        member = self._by_name[name]
+        if member._has_tag_field:  # noqa: SLF001 - not for users
+            return member.decode(data)
+        # `fields` has rounded numbers, so it serves only for what strict JSON forbids, such as NaN.
+        tagged = parse_tagged(data)
+        return member.decode(json.dumps(fields).encode() if tagged is None else tagged.without_tag())
 
     def _decode_untagged(self, data: bytes, keys: Collection[str]) -> Any:
         """Use the only class that fits; or among several, the only one that has all the value's fields."""

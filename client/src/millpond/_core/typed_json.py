@@ -14,7 +14,17 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args, 
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
 from millpond._core.model_unions import Rivals, aliases_in, belongs_to_rival, given_fields, rivals_in
-from millpond._core.models import TAG, bare_type, is_model, is_pydantic, underlying_type, union_members
+from millpond._core.models import (
+    TAG,
+    bare_type,
+    is_model,
+    is_pydantic,
+    json_names,
+    matching_name,
+    pydantic_config,
+    underlying_type,
+    union_members,
+)
 from millpond._core.nested_times import with_plain_times
 from millpond._core.plain_values import PlainTests
 from millpond._core.round_trips import (
@@ -26,6 +36,7 @@ from millpond._core.round_trips import (
     non_finite_floats,
 )
 from millpond._core.serde_warnings import warn_once, was_warned
+from millpond._core.sql_models import validate_tables
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import Matters, unknown_field, unless_accepted
 from millpond.wire.errors import InvalidRecord
@@ -218,7 +229,19 @@ class Json(Generic[T]):
     @cached_property
     def _own_heads(self) -> tuple[bytes, ...]:
         """How `JsonUnion` starts a record of the annotated class, whose tag needs no check."""
-        return (f'{{"{TAG}":"{self._models[0].__name__}"'.encode(),) if len(self._models) == 1 else ()
+        if len(self._models) != 1 or self._allows_extra:
+            return ()
+        return (f'{{"{TAG}":"{self._models[0].__name__}"'.encode(),)
+
+    @cached_property
+    def _allows_extra(self) -> bool:
+        """Whether the annotated class would keep a tag as an extra field."""
+        return pydantic_config(self._models[0]).get("extra") == "allow"
+
+    @cached_property
+    def _has_tag_field(self) -> bool:
+        """Whether the annotated class declares a field for the tag."""
+        return TAG in (json_names(getattr(self._annotation, "__origin__", self._annotation)) or ())
 
     def _decode_tagged(self, data: bytes) -> T:
         from millpond._core.type_tags import check_tag, parse_tagged  # noqa: PLC0415 - it imports msgspec
@@ -226,13 +249,18 @@ class Json(Generic[T]):
         tagged = parse_tagged(data) if self._models else None
         if tagged is None:
             return self._read(data)
-        if len(self._models) > 1 and not self._ignores_tags:
-            member = self._member(tagged.name)
-            if member is None:
-                raise ValueError(f"expected {self._name}, not {tagged.name}")
-            value: T = member.decode(tagged.without_tag())
+        member = None if self._ignores_tags else self._member(tagged.name)
+        if member is not None:
+            value: T = member._read(data if member._has_tag_field else tagged.without_tag())  # noqa: SLF001 - of this class
             return value
+        is_own = matching_name(tagged.name, [self._models[0].__name__]) is not None
+        if not (is_own or tagged.is_class_name):
+            return self._read(data)
+        if is_own and self._allows_extra and not (self._ignores_tags or self._has_tag_field):
+            return self._read(tagged.without_tag())
         if not self._ignores_tags:
+            if len(self._models) > 1:
+                raise ValueError(f"expected {self._name}, not {tagged.name}")
             check_tag(self._models[0], tagged)
         with suppress(ValueError):
             return self._read(data)
@@ -248,7 +276,8 @@ class Json(Generic[T]):
     def _member(self, name: str) -> Json[Any] | None:
         """Return the converter of the union's member with this name."""
         members = self._models if len(self._models) > 1 else ()
-        return next((_converter(each) for each in members if each.__name__ == name), None)
+        found = matching_name(name, {each.__name__ for each in members})
+        return next((_converter(each) for each in members if each.__name__ == found), None)
 
     def _read_older(self, data: bytes) -> tuple[T | None, bool]:
         """Return the value as msgspec would have written it, or None; and whether it certainly did."""
@@ -356,6 +385,9 @@ def _msgspec_loader(annotation: Any) -> Callable[[bytes], Any]:
         if isinstance(part, msgspec.inspect.CustomType) and not _has_hook(part.cls):
             name = annotation.__name__ if isinstance(annotation, type) else annotation
             raise TypeError(f"{name} cannot be JSON: {part.cls.__name__} has no JSON form")
+        if isinstance(part, msgspec.inspect.Field):
+            # msgspec matches a name that is not ASCII only after Python has cached its UTF-8 form.
+            msgspec.json.encode(part.encode_name)
         if isinstance(part, tuple):
             to_visit += part
         elif isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field) and id(part) not in seen:
@@ -402,7 +434,9 @@ def _are_equal(read: object, sent: object) -> bool:
 def _new_adapter(annotation: Any) -> Any:
     from pydantic import TypeAdapter  # noqa: PLC0415 - it is optional
 
-    return TypeAdapter(annotation)
+    adapter = TypeAdapter(annotation)
+    validate_tables(adapter, annotation)
+    return adapter
 
 
 _adapter: Final = lru_cache(maxsize=1024)(_new_adapter)

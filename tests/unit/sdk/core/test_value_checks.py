@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import pickle
 import warnings
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
-from uuid import UUID
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
@@ -105,6 +105,50 @@ def test_a_tag_that_does_not_contradict_the_class_is_accepted(reader, data, valu
 
 def test_a_class_with_only_some_of_the_fields_gets_one_warning():
     assert warnings_of(lambda: Json(Shipped).decode(tagged("Paid"))) == (Shipped(7), 1)
+
+
+@pytest.mark.parametrize("tag", ["paidByCard", "paid_by_card", "PAID-BY-CARD"])
+@pytest.mark.parametrize("reader", [PaidByCard, Refunded | PaidByCard, Json(Refunded | PaidByCard)])
+def test_a_tag_matches_without_case_and_separators(reader, tag):
+    assert decode_with(reader, "v")(tagged(tag), VALUE) == PaidByCard(7, 5)
+
+
+@pytest.mark.parametrize("make", [Json, JsonUnion])
+def test_an_exact_name_wins_and_an_ambiguous_one_is_invalid(make):
+    kinds = [make_dataclass(name, [("id", int)]) for name in ("SetUp", "Setup")]
+    reader = make(kinds[0] | kinds[1])
+    assert [type(reader.decode(tagged(kind.__name__))) for kind in kinds] == kinds
+    with pytest.raises(ValueError, match="set_up"):
+        reader.decode(tagged("set_up"))
+
+
+def pydantic_model(name, fields):
+    return pydantic.create_model(name, **{key: (kind, *(rest or [...])) for key, kind, *rest in fields})
+
+
+@pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct, pydantic_model])
+def test_a_wide_class_gets_one_warning_unless_the_record_has_exactly_its_fields(make):
+    fields = [("id", int), ("cents", int | None, None), ("city", str | None, None)]
+    wide, half = make("Wide", fields), make("Half", fields[:2])
+    assert warnings_of(lambda: Json(wide).decode(tagged("Paid"))) == (wide(id=7, cents=5), 1)
+    for kind, data in (wide, tagged("Paid", '"id":7,"cents":5,"city":""')), (half, tagged("Paid", '"id":7')):
+        with pytest.raises(ValueError, match="Paid"):
+            Json(kind).decode(data)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda name: make_dataclass("Box", [(name, int, 0)]),
+        lambda name: msgspec.defstruct("Box", [(name, int, 0)]),
+        lambda name: msgspec.defstruct("Box", [("size", int, 0)], rename={"size": name}),
+        lambda name: TypedDict("Box", {name: int}, total=False),
+    ],
+)
+def test_a_field_whose_name_is_not_ascii_is_read_before_any_value_is_written(make):
+    name = f"größe_{uuid4().hex}"  # a new string, which nothing has encoded
+    (box,) = Json(list[make(name)]).decode(f'[{{"{name}":3}}]'.encode())
+    assert list(msgspec.to_builtins(box).values()) == [3]
 
 
 def test_the_program_names_the_class_of_untagged_records():
