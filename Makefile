@@ -80,6 +80,11 @@ PROTOBUF_NEWEST := protobuf<8
 # The grpcio bounds in pyproject.toml; 1.72.0 was yanked.
 GRPCIO_OLDEST := grpcio==1.72.1
 GRPCIO_NEWEST := grpcio<2
+# The version that docs/streams/types.md states. The tests that are left out use features of later versions.
+PYDANTIC_OLDEST := pydantic==2.9.1
+ON_OLDEST_PYDANTIC := $(patsubst %,tests/unit/sdk/core/test_%.py,typed_json type_serdes value_checks) \
+	$(patsubst %,tests/unit/sdk/tasks/test_%.py,sent_values step_values unknown_fields) \
+	tests/property/test_union_readers.py tests/integration/schemas/test_models.py -k 'not (is_not_written and city)'
 # The lower bound of the `celery` extra, with the oldest compatible kombu and billiard.
 CELERY_OLDEST := celery[redis]==5.3.0 kombu==5.3.0 billiard==4.1.0
 CELERY_NEWEST := celery[redis]<6
@@ -323,6 +328,12 @@ grpc-check: $(VENV)/.installed-dev ## check our gRPC options against the oldest 
 		PYTHONPATH="$$where" $(PYTEST_IN_TURN) tests/architecture/test_grpc_options.py; \
 		status=$$?; rm -rf "$$where"; [ $$status -eq 0 ] || exit $$status; \
 	done
+
+pydantic-check: $(VENV)/.installed-dev ## test models in streams, schemas and tasks on the oldest supported Pydantic
+	@set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
+	$(UV) pip install --python $(BIN)/python --target "$$where" '$(PYDANTIC_OLDEST)'; \
+	PYTHONPATH="$$where" $(BIN)/python -c 'import pydantic; print("pydantic", pydantic.VERSION)'; \
+	PYTHONPATH="$$where" $(PYTEST_IN_TURN) $(ON_OLDEST_PYDANTIC)
 
 ##@ Releases
 

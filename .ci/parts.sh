@@ -242,7 +242,7 @@ part_connectors() {
     fi
 }
 
-part_libraries() { make protobuf-check grpc-check; }
+part_libraries() { make protobuf-check grpc-check pydantic-check; }
 
 part_installations() { make installations-check; }
 
