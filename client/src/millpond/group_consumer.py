@@ -21,6 +21,7 @@ import random
 import sys
 import time
 import uuid
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,6 +33,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.assignment import Assignment, InHand
 from millpond._core.consumer.commits import seconds_to_commit
+from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond._core.consumer.member import (
     Member,
@@ -176,6 +178,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         )
         self._transactional = None if producer is None else part_of(producer).transactions()
         self._session_timeout = session_timeout
+        self._collected_to: dict[tuple[str, int], tuple[Cursor | None, int]] = {}
+        """By partition, the cursor through which `read_all` has last read, and the offset that it reached."""
         self._commits_automatically = commit == "auto" and producer is None
         self._create_components(is_auto=self._commits_automatically)
 
@@ -657,11 +661,25 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """Wait for other members only until a crashed one would have lost its partitions. A running one may
         be in `read_all` too, and then waits for this member's commit.
         """
+        if not collected:
+            self._collected_to.clear()
         while True:
             batch = await self._next_batch(self._connection.deadline(self._session_timeout + COMMIT_SECONDS))
-            has_own_share = self._record_reader.finished and not self._is_fenced() and len(collected) > 0
-            if batch is not None or self.finished or has_own_share:
+            if batch is None:
+                if self.finished or (collected and self._record_reader.finished and not self._is_fenced()):
+                    return None
+            elif batch := self._without_collected(batch):
                 return batch
+
+    def _without_collected(self, batch: RecordBatch[K, V]) -> RecordBatch[K, V]:
+        """Remove the records that `read_all` already has, because their partition was assigned again."""
+        key, cursor = (batch.topic, batch.partition), self._record_reader.cursor
+        earlier_cursor, end = self._collected_to.get(key, (cursor, 0))
+        if earlier_cursor is not cursor and batch.offsets[0] < end:
+            batch = batch.slice(bisect_left(batch.offsets, end), len(batch))
+        if batch:
+            self._collected_to[key] = cursor, batch.next_offset
+        return batch
 
     def poll(
         self, max_records: int | None = None, timeout: Duration | None = 1.0, *, min_records: int = 1

@@ -83,6 +83,23 @@ async def test_two_members_in_read_all_do_not_wait_for_each_other(client, name, 
         assert list(map(len, await asyncio.gather(one.read_all(), other.read_all()))) == [1, 1]
 
 
+async def test_read_all_returns_a_record_once_if_its_partition_is_assigned_again(client, name):
+    await client.admin.create_topic(name, partitions=3)
+    for partition in range(3):
+        await send_singly(client, name, [b"v"], partition)
+    options = {"group": name, "commit": "manual", "stop": "end"}
+    async with client.consumer(name, **options) as consumer:
+        await until(lambda: len(consumer.assignment) == 3)
+        consumer.pause(TopicPartition(name, 0))
+        reading = asyncio.create_task(consumer.read_all())
+        await until(lambda: len(consumer._collected or ()) == 2)
+        async with client.consumer(name, **options), client.consumer(name, **options):
+            await until(lambda: len(consumer.assignment) == 1)
+        await until(lambda: len(consumer.assignment) == 3)
+        consumer.resume()
+        assert len(await reading) == 3
+
+
 @pytest.mark.parametrize("in_group", [False, True])
 async def test_offsets_by_partition_repeat_a_run(client, name, in_group):
     await client.admin.create_topic(name, partitions=3)
@@ -125,6 +142,12 @@ async def test_a_start_time_before_the_oldest_record_warns_if_records_were_delet
         rows = await places(client, name, group=group, start=NOON + hours * HOUR, stop="end", on_gap="raise")
         found.append((len(rows), warnings_in(caplog)))
     assert found == [(3, 0), (2, 1), (1, 0)]
+    await client.admin.list_offsets(name, at=NOON)
+    assert warnings_in(caplog) == 1
+    expired = {"group": name if in_group else None, "start": {(name, 0): 0}, "stop": {(name, 0): 1}}
+    with pytest.raises(OffsetOutOfRange):
+        await places(client, name, on_gap="raise", **expired)
+    assert await places(client, name, **expired) == []
 
 
 @pytest.mark.parametrize(("late_minutes", "warnings"), [(5, 0), (7, 1)])

@@ -27,6 +27,7 @@ from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, chec
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.beginnings import warn_if_expired
 from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
@@ -791,7 +792,8 @@ class Admin(
         Args:
             topic: The name of an existing topic.
             at: `"beginning"`, `"end"`, or a time, as a `datetime` or in milliseconds since 1970 (UTC). A time
-                after the last record returns the end.
+                after the last record returns the end. A warning is logged if retention may have deleted
+                records after that time.
             partitions: The partition numbers to query. None means all partitions.
             timeout: Seconds to wait. None uses the client's timeout.
 
@@ -801,7 +803,7 @@ class Admin(
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)
-        return await self._offsets_at(view, _checked_partitions(view, partitions), at, deadline)
+        return await self._offsets_at(view, _checked_partitions(view, partitions), at, deadline, warns=True)
 
     async def _describe(self, name: str, deadline: Deadline) -> TopicDescription:
         topics = await calls.describe(self._connection, (name,), deadline)
@@ -855,13 +857,21 @@ class Admin(
                 )
 
     async def _offsets_at(
-        self, topic: TopicView, partitions: Iterable[int], at: int | datetime | str, deadline: Deadline
+        self,
+        topic: TopicView,
+        partitions: Iterable[int],
+        at: int | datetime | str,
+        deadline: Deadline,
+        *,
+        warns: bool = False,
     ) -> dict[TopicPartition, int]:
         if isinstance(at, str) and at not in ("beginning", "end"):
             raise ValueError(f"the position must be 'beginning', 'end' or a time, not {at!r}")
         timestamp = None if isinstance(at, str) else milliseconds(at, "at")
         questions = [OffsetQuestion(topic, number, timestamp) for number in partitions]
         answers = await list_offsets(self._connection, questions, deadline)
+        if warns and timestamp is not None:
+            warn_if_expired(answers)
         return {key: _select_offset(answer, at) for key, answer in sorted(answers.items())}
 
 

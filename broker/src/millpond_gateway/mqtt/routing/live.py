@@ -72,8 +72,9 @@ class LiveForwarder:
             return
         async for batch in self._consumer.batches():
             await self._dispatch(batch)
-            if len(batch) and (mark := Mark.from_bytes(batch.headers[len(batch) - 1].get(MARK) or b"")):
-                self._record_passed(mark)
+            for headers in batch.headers if batch.has_headers else ():  # a batch may be from several pools
+                if mark := Mark.from_bytes(headers.get(MARK) or b""):
+                    self._record_passed(mark)
 
     def _record_passed(self, mark: Mark) -> None:
         if len(self._passed) >= POOLS_MAX:

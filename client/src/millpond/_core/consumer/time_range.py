@@ -38,6 +38,6 @@ def expired_warning(keys: Collection[TopicPartition]) -> str:
     named = ", ".join(f"{topic}-{number}" for topic, number in sorted(keys)[:NAMED_MAX])
     more = f" and {len(keys) - NAMED_MAX} more" if len(keys) > NAMED_MAX else ""
     return (
-        f"this read may be incomplete: all records from before its start time were deleted in {named}{more},"
+        f"a read from this time may be incomplete: all earlier records were deleted in {named}{more},"
         " and so perhaps some later ones too. Check the topic's retention"
     )

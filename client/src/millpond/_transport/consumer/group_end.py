@@ -88,14 +88,13 @@ class GroupEnd:
             # Batches that were fetched meanwhile are cut at the earlier stops. `watch` searches again once
             # they are read.
             return
+        # A chosen stop may lie among deleted records. Reading must still begin, so that `on_gap` applies.
+        stops = {key: it for key, it in stops.items() if it > (ends[key].log_start if stop == "end" else 0)}
         for key, offset in stops.items():
-            if offset > ends[key].log_start:
-                partition = questions[key].topic.topic_id, key.partition
-                self.stops[partition] = offset
-                self._questions[partition] = questions[key]._replace(timestamp=None)
-        self._fetcher.stop_later(
-            {key: stop_at for key, stop_at in stops.items() if stop_at > ends[key].log_start}
-        )
+            partition = questions[key].topic.topic_id, key.partition
+            self.stops[partition] = offset
+            self._questions[partition] = questions[key]._replace(timestamp=None)
+        self._fetcher.stop_later(stops)
         self._ends_moved_at_search = ends_moved
         self._is_reached = False
 
