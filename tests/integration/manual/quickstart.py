@@ -21,6 +21,11 @@ def blocks(text, *languages):
     return [found.groups() for found in BLOCK.finditer(text) if found[1] in languages]
 
 
+def localhost(cluster):
+    """The one address by which a reader connects. The brokers advertise other ones."""
+    return f"localhost:{cluster.bootstrap.split(',')[0].rpartition(':')[2]}"
+
+
 def run(cluster, directory, workers, block):
     """Run a block as a reader would, compare its output with the page, and return it."""
     language, code, shown = block
@@ -28,7 +33,7 @@ def run(cluster, directory, workers, block):
     (directory / name).write_text(code)
     command = [sys.executable, name] if language == "python" else ["bash", "-ec", code]
     variables = {
-        "MILLPOND_BOOTSTRAP": cluster.bootstrap,
+        "MILLPOND_BOOTSTRAP": localhost(cluster),
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
     if code.startswith(WORKER):

@@ -14,7 +14,7 @@ from deltalake import DeltaTable
 from deltalake.exceptions import CommitFailedError
 
 from millpond.testing import LocalCluster
-from tests.integration.manual.quickstart import ROOT
+from tests.integration.manual.quickstart import ROOT, localhost
 from tests.support.load import Load
 
 SINK = ROOT / "docs/examples/delta-lake/sink.py"
@@ -26,7 +26,7 @@ def places_in(table) -> list[tuple[int, int]]:
 
 
 async def start(cluster, *arguments):
-    variables = os.environ | {"MILLPOND_BOOTSTRAP": cluster.bootstrap}
+    variables = os.environ | {"MILLPOND_BOOTSTRAP": localhost(cluster)}
     command = sys.executable, SINK, *arguments
     return await asyncio.create_subprocess_exec(*command, env=variables, stdout=asyncio.subprocess.PIPE)
 

@@ -14,7 +14,7 @@ import pytest
 
 import millpond
 from millpond.testing import LocalCluster
-from tests.integration.manual.quickstart import run
+from tests.integration.manual.quickstart import localhost, run
 
 pytestmark = pytest.mark.gate
 
@@ -79,5 +79,5 @@ def test_an_example_prints_what_its_docstring_shows(module, code, output, tmp_pa
         with cluster.sync_client() as client, client.producer() as producer:
             client.admin.create_topic("orders", partitions=1)
             producer.send_many("orders", [b"placed", b"paid", b"sent"], keys=[b"order-17"] * 3)
-        code = code.replace("localhost:7070", cluster.bootstrap)
+        code = code.replace("localhost:7070", localhost(cluster))
         run(cluster, tmp_path, ExitStack(), ("python", program(module, code), output))

@@ -18,6 +18,7 @@ import pytest
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
+from tests.integration.manual.quickstart import localhost
 from tests.support.assistant import copy_example
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
@@ -31,7 +32,7 @@ class Example:
         for file in (EXAMPLES / name).glob("*.py"):
             shutil.copy(file, directory)
         self.directory = directory
-        self.environment = os.environ | {"MILLPOND_BOOTSTRAP": cluster.bootstrap}
+        self.environment = os.environ | {"MILLPOND_BOOTSTRAP": localhost(cluster)}
 
     def run(self, *words: str, **variables: str) -> str:
         """A program to its end; what it has printed."""

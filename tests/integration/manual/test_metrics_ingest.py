@@ -20,6 +20,7 @@ import pytest
 import millpond.sync
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
+from tests.integration.manual.quickstart import localhost
 from tests.support.faulty_disks import fill, small_disk
 
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "metrics-ingest"
@@ -34,7 +35,7 @@ class Site:
     def __init__(self, directory: Path, cluster: LocalCluster) -> None:
         self.directory, self.cluster = directory, cluster
         self.address = f"127.0.0.1:{free_ports(1)[0]}"
-        self.environment = os.environ | {"MILLPOND_BOOTSTRAP": cluster.bootstrap, "INGEST": self.address}
+        self.environment = os.environ | {"MILLPOND_BOOTSTRAP": localhost(cluster), "INGEST": self.address}
 
     def start(self, *words: str) -> subprocess.Popen[bytes]:
         return subprocess.Popen([sys.executable, *words], cwd=self.directory, env=self.environment)

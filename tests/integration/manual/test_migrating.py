@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
+from tests.integration.manual.quickstart import localhost
 
 PAGES = [
     Path(__file__).parents[3] / "docs/connect" / name
@@ -34,7 +35,7 @@ def place(tmp_path_factory):
         (directory / name).write_text(body)
     with LocalCluster() as cluster:
         variables = {
-            "MILLPOND_BOOTSTRAP": cluster.bootstrap,
+            "MILLPOND_BOOTSTRAP": localhost(cluster),
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         }
         with pytest.MonkeyPatch.context() as patch:

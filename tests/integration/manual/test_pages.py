@@ -1,8 +1,9 @@
 """The examples of the README and of the first pages run as they stand there, and print what the pages show.
 
 A ```python block is a whole program, and a ```text block right after it is its exact output. The programs of
-a page run in their order, in one directory and against one new cluster. A ```py block is a fragment, which is
-only compiled. The quickstart's commands run too, after the README's programs and on the same cluster.
+a page run in their order, in one directory and against one new cluster at `localhost`. A ```py block is a
+fragment, which is only compiled. The quickstart's commands run too, after the README's programs and on the
+same cluster.
 
 A program that begins with a comment such as `# shop.py` is saved under that name. A ```sh block with
 `millpond tasks run` starts a worker, which stays until the next such block or the end of the page.
@@ -27,6 +28,8 @@ from tests.integration.manual.quickstart import (
 
 README = ROOT / "README.md"
 FOLLOWED_ELSEWHERE = {README.name, QUICKSTART.name, "projects.md", "web.md"}
+BROKERS = {"schemas.md": 3}
+"""Pages that need several brokers: the registry and the partitions then have different leaders."""
 PAGES = [
     README,
     *sorted((ROOT / "docs/start").glob("*.md")),
@@ -42,7 +45,7 @@ PAGES = [
 )
 @pytest.mark.gate
 def test_the_programs_of_a_page_print_what_it_shows(page, tmp_path):
-    with LocalCluster() as cluster, ExitStack() as workers:
+    with LocalCluster(BROKERS.get(page.name, 1)) as cluster, ExitStack() as workers:
         for block in blocks(page.read_text(), "python"):
             run(cluster, tmp_path, workers, block)
 

@@ -24,7 +24,7 @@ from millpond._local.ports import free_ports
 from millpond.tasks import App
 from millpond.tasks.worker import DRAIN_SECONDS
 from millpond.testing import LocalCluster
-from tests.integration.manual.quickstart import SECONDS_MAX
+from tests.integration.manual.quickstart import SECONDS_MAX, localhost
 from tests.support.gateway import running
 from tests.support.recipes import recipe
 from tests.support.waiting import block_until
@@ -61,7 +61,7 @@ class Site:
     def __init__(self, cluster, directory):
         self.cluster, self.directory = cluster, directory
         (directory / "shop.py").write_text(SHOP)
-        variables = {"MILLPOND_BOOTSTRAP": cluster.bootstrap, "MILLPOND_TOKEN": cluster.admin_token}
+        variables = {"MILLPOND_BOOTSTRAP": localhost(cluster), "MILLPOND_TOKEN": cluster.admin_token}
         for commands in recipe("workers.md", "create shop"), recipe("autoscaling.md", "create scaler"):
             environment = os.environ | variables | {"PATH": PATH}
             subprocess.run(["bash", "-ec", commands], cwd=directory, env=environment, check=True)
@@ -76,7 +76,7 @@ class Site:
     def start_worker(self, stack, command, variable_names):
         """Start a worker as the page does, but on loopback and a free port. Returns when it is ready."""
         assert set(variable_names) == {"MILLPOND_BOOTSTRAP", "MILLPOND_CA", "MILLPOND_TOKEN_FILE"}
-        variables = {"MILLPOND_BOOTSTRAP": self.cluster.bootstrap, "MILLPOND_TOKEN_FILE": "shop.token"}
+        variables = {"MILLPOND_BOOTSTRAP": localhost(self.cluster), "MILLPOND_TOKEN_FILE": "shop.token"}
         (port,) = free_ports(1)
         arguments = [f"127.0.0.1:{port}" if each.endswith("9100") else each for each in command[1:]]
         environment = os.environ | variables | {"PATH": PATH}

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.manual.quickstart import ROOT, blocks
+from tests.integration.manual.quickstart import ROOT, blocks, localhost
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 PAGES = ("steps.md", "signals.md", "children.md")
@@ -47,7 +47,7 @@ class Deployment:
         self._stack = stack
 
     def start(self, *arguments, **variables):
-        variables |= {"MILLPOND_BOOTSTRAP": self._cluster.bootstrap, "PYTHONDONTWRITEBYTECODE": "1"}
+        variables |= {"MILLPOND_BOOTSTRAP": localhost(self._cluster), "PYTHONDONTWRITEBYTECODE": "1"}
         process = subprocess.Popen(
             [sys.executable, *arguments], cwd=self.directory, env=os.environ | variables
         )

@@ -119,6 +119,7 @@ class Link:
         authorization: Authorization = None,
         *,
         is_direct: bool = False,
+        is_blocking: bool = False,
     ) -> None:
         """`is_direct`: whether streams may move to direct connections."""
         self.address = address
@@ -161,7 +162,8 @@ class Link:
         self._metadata = call_metadata(
             client_id, None if isinstance(authorization, RenewableToken) else authorization
         )
-        self._channel = self._open()
+        self._channel: Any = None if is_blocking else self._open()
+        """Belongs to the event loop in which it was opened. A link for `call_now` alone has none."""
         self._callables: dict[tuple[Any, str, str, bool], Any] = {}
         """gRPC's callable for each method, by channel, service, method, and whether messages stay
         serialized.

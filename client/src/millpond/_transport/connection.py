@@ -22,7 +22,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from millpond._background import Tasks
 from millpond._core.addresses import addresses_of
-from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached
+from millpond._core.cluster_view import BrokerView, ClusterView, NotReady, TopicView, Unreached
 from millpond._core.consumer.hidden_topics import HiddenTopicWarnings
 from millpond._core.consumer.subscription import Subscription
 from millpond._core.counters import Telemetry
@@ -38,6 +38,7 @@ from millpond._transport.convert import update_of
 from millpond._transport.detours import Detours
 from millpond._transport.silence import silence_limit
 from millpond._transport.tls import ClientTls
+from millpond._transport.tunnel import TunnelledCall, call_through_now
 from millpond._transport.watch import METADATA, RETRY, Watch
 from millpond.v1 import metadata_pb2
 from millpond.wire.durations import Duration, in_seconds
@@ -534,9 +535,12 @@ class Connection:
         address = self._aliases.address_of(broker, address)
         if (link := self.links.get(address)) is not None and link.broker_id not in (0, broker):
             self._set_apart(link)
-        link = self._link_at(f"{broker}@{address}" if address in self._shared else address, address)
+        link = self._link_at(self._key_of(broker, address), address)
         link.broker_id = broker
         return link
+
+    def _key_of(self, broker: int, address: str) -> str:
+        return f"{broker}@{address}" if address in self._shared else address
 
     def _set_apart(self, link: Link) -> None:
         """Note that a link's address leads to several members, and keep the link for its own member only."""
@@ -561,21 +565,51 @@ class Connection:
             self.detours.unreached(link)
 
     def _entry(self) -> Link | None:
-        """Return the link to the broker that is asked for tunnels, or None while there is no watch.
-
-        That is the watched broker, unless the watch itself runs in a tunnel. Then it is the last broker that
-        was watched directly.
-        """
-        if self.watch.address is None:
+        """Return the link to the broker that is asked for tunnels, or None while there is no watch."""
+        if (address := self._choose_entry()) is None:
             return None
-        if not self.link(self.watch.address).is_tunnelled:
-            self._entry_address = self.watch.address
-        return self.link(self._entry_address)
+        self._entry_address = address
+        return self.link(address)
 
-    def _new_link(self, address: str) -> Link:
+    def _choose_entry(self) -> str | None:
+        """Return the address of the watched broker, unless the watch itself runs in a tunnel. Then it is that
+        of the last broker that was watched directly.
+        """
+        address = self.watch.address
+        return self._entry_address if address is not None and self._is_tunnelled(address) else address
+
+    def _is_tunnelled(self, key: str) -> bool:
+        return (link := self.links.get(key)) is not None and link.is_tunnelled
+
+    def _new_link(self, address: str, *, is_blocking: bool = False) -> Link:
         return Link(
-            address, self.client_id, self.check, self._tls, self._authorization, is_direct=self._is_direct
+            address,
+            self.client_id,
+            self.check,
+            self._tls,
+            self._authorization,
+            is_direct=self._is_direct,
+            is_blocking=is_blocking,
         )
+
+    def call_now(self, broker: BrokerView, call: TunnelledCall, *, is_other_way: bool) -> Any:
+        """Make a blocking call to a member, directly or through a tunnel, as its link does or the other way.
+
+        Any thread may call this. It uses links of its own, because `links` belong to the event loop.
+        """
+        self.check()
+        address = self._aliases.address_of(broker.id, broker.address)
+        link = self._blocking_link(address)
+        link.broker_id = broker.id
+        is_tunnelled = self._is_tunnelled(self._key_of(broker.id, address))
+        if is_tunnelled != is_other_way and (entry := self._choose_entry()) is not None:
+            return call_through_now(self._blocking_link(entry), link, call)
+        return link.call_now(*call)
+
+    def _blocking_link(self, address: str) -> Link:
+        link = self._new_link(address, is_blocking=True)
+        link.cluster_id, link.role_since = self.view.cluster_id, lambda: self.role_since
+        return link
 
     async def call_any(
         self,

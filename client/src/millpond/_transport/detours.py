@@ -26,7 +26,7 @@ from millpond._core.cluster_view import ClusterView, may_be_balancer
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX, race
 from millpond._transport.aliases import Aliases
 from millpond._transport.channel import Dial, Link, may_have_arrived
-from millpond._transport.tunnel import METADATA, call_through, call_through_now, open_tunnel
+from millpond._transport.tunnel import METADATA, call_through, open_tunnel
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout
 
@@ -126,14 +126,6 @@ class Detours:
         if answer is None or isinstance(answer, MillpondError):
             raise answer or errors[0]
         return answer
-
-    def call_now(
-        self, link: Link, service: ServiceDescriptor, method: str, request: Any, timeout: float
-    ) -> Any:
-        """As `Link.call_now`, through a tunnel if a broker is known to answer."""
-        if (entry := self._entry()) is None:
-            return link.call_now(service, method, request, timeout)
-        return call_through_now(entry, link, (service, method, request, timeout))
 
     async def _divert(self, link: Link, decided: asyncio.Event) -> None:
         """Give a link a tunnel if it needs one, and keep checking until it needs that no longer."""

@@ -43,24 +43,22 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
     error: MillpondError = BrokerNotReady(reason="no broker is known")
     unreached: set[int] = set()
     while time.monotonic() < until:
-        brokers = [broker.id for broker in connection.view.brokers.values()]
+        brokers = list(connection.view.brokers.values())
         leader = connection.view.leader(SCHEMAS_TOPIC, 0)
-        for broker in brokers if leader is None else [leader.id, *brokers]:
+        for broker in brokers if leader is None else [leader, *brokers]:
             if (left := until - time.monotonic()) <= 0:
                 break
             try:
-                link, seconds = connection.link(broker), min(left, ATTEMPT_NOW_SECONDS)
+                call = SCHEMAS, method, request, min(left, ATTEMPT_NOW_SECONDS)
                 # A broker is reached directly or through a tunnel. Begin with the way that its link has, and
                 # switch after each attempt that does not reach it.
-                if link.is_tunnelled != (broker in unreached):
-                    return connection.detours.call_now(link, SCHEMAS, method, request, seconds)
-                return link.call_now(SCHEMAS, method, request, seconds)
+                return connection.call_now(broker, call, is_other_way=broker.id in unreached)
             except MillpondError as failed:
                 if not is_transient(failed):
                     raise
                 error = failed
                 if isinstance(failed, ClusterUnavailable | OperationTimeout):
-                    unreached ^= {broker}  # the next attempt takes the other way
+                    unreached ^= {broker.id}  # the next attempt takes the other way
         time.sleep(PAUSE_NOW_SECONDS)
     raise caused(OperationTimeout(what="asking about schemas", timeout=timeout), error)
 
