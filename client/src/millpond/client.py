@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
 from millpond._core.keys.entries import check_lazy_options
+from millpond._core.option_names import with_checked_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._runtime import at_exit
 from millpond._runtime.leaving import Delivering
+from millpond._runtime.opening import not_open
 from millpond._runtime.signatures import shows_options_of
 from millpond._transport.authorization import Authorization, authorization_of
 from millpond._transport.connection import Connection
@@ -31,7 +33,7 @@ from millpond.stats import ClientStats, Reporter, stats_of
 from millpond.table import Table
 from millpond.tracing import Exporter, Tracing
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import ClientClosed, InvalidConfig
+from millpond.wire.errors import InvalidConfig
 from millpond.wire.needs import Need
 from millpond.wire.timestamps import check_number
 from millpond.worker import Worker, WorkerArguments
@@ -102,7 +104,7 @@ class Client(Delivering):
     def connection(self) -> Connection:
         """The underlying connection, for this package's own use. Raises ClientClosed before it is open."""
         if self._connection is None:
-            raise ClientClosed(what="client (await it, or enter it with `async with`, first)")
+            raise not_open("client")
         return self._connection
 
     @property
@@ -457,6 +459,7 @@ class Client(Delivering):
         need: Need = "new work",
     ) -> LazyTable[Key, Value]: ...
 
+    @with_checked_options
     def table(
         self,
         topic: str,
@@ -570,6 +573,7 @@ class Client(Delivering):
             at_exit.warn_unclosed()
 
 
+@with_checked_options
 def connect(
     bootstrap: str | None = None,
     *,

@@ -184,7 +184,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     @property
     def _consumer(self) -> TableReader:
         if self._reader is None:
-            raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
+            raise InvalidRequest(reason="the table is not open yet: await it, or enter it with `async with`")
         return self._reader
 
     async def _require_compacted_topic(self) -> TopicView:

@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Literal, TypedDict
 
+from millpond._core.option_names import check_options
 from millpond._runner.handlers import Handlers, Pool, Reply, Source, Work
 from millpond._runner.job import Around, Handler, check_handler, finished, is_asynchronous, logged
 from millpond._runner.tasks import TaskHandlers
@@ -43,6 +44,7 @@ def validate_run_arguments(
     limit_s: float | None,
     reply: Reply | None,
     own_arounds: tuple[Around, ...] = (),
+    /,
     *,
     run_in: Literal["process"] | None = None,
     processes: int | None = None,
@@ -51,8 +53,10 @@ def validate_run_arguments(
     on_start: Callable[[], object] | None = None,
     around: Around | None = None,
     log_jobs: bool = False,
+    **unknown: object,
 ) -> Work:
     """Check the arguments of `worker.run`. Raises TypeError and InvalidConfig."""
+    check_options("run()", unknown, {"grace", *RunOptions.__annotations__})
     if is_importing_main:
         reason = "each process imports the main module: start the worker under `if __name__ == '__main__':`"
         raise InvalidConfig(key="run_in", reason=reason)

@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
+
+from millpond.wire.errors import ClientClosed
+
+# Used instead of `Self`, which Jedi resolves to the base class, so that editors would complete nothing.
+Opened = TypeVar("Opened", bound="Openable")
+
+
+def not_open(what: str) -> ClientClosed:
+    """Return the error for using an object that was never opened."""
+    error = ClientClosed(what=what)
+    error._is_unopened = True  # noqa: SLF001 - not a fact of the error, so no argument
+    return error
 
 
 class Openable:
@@ -34,10 +46,10 @@ class Openable:
                 raise
         return self
 
-    def __await__(self) -> Generator[Any, None, Self]:
+    def __await__(self: Opened) -> Generator[Any, None, Opened]:  # noqa: PYI019 - see `Opened`
         return self._opened().__await__()
 
-    async def __aenter__(self) -> Self:
+    async def __aenter__(self: Opened) -> Opened:  # noqa: PYI019 - see `Opened`
         return await self
 
     async def __aexit__(

@@ -6,11 +6,16 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from millpond._core.option_names import with_checked_options
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 def shows_options_of(*made: type) -> Callable[[F], F]:
-    """Show a method with the arguments of the classes that it instantiates, without the connection."""
+    """Show a method with the arguments of the classes that it instantiates, without the connection.
+
+    The method then rejects any other option.
+    """
 
     def show(method: F) -> F:
         shown: dict[str, inspect.Parameter] = {}
@@ -24,6 +29,6 @@ def shows_options_of(*made: type) -> Callable[[F], F]:
         ]
         signature = inspect.Signature(options, return_annotation=method.__annotations__["return"])
         method.__signature__ = signature  # type: ignore[attr-defined]  # read by `inspect`
-        return method
+        return with_checked_options(method)
 
     return show

@@ -19,6 +19,7 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.consumer.subscription import Stop
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import check_lazy_options
+from millpond._core.option_names import with_checked_options
 from millpond._core.priorities import Priorities, weights_of
 from millpond._core.queue_messages import (
     Cancellation,
@@ -309,6 +310,7 @@ class Queue:
 
     # --- consuming ------------------------------------------------------------------------------------
 
+    @with_checked_options
     def consume(
         self,
         group: str,
@@ -413,6 +415,7 @@ class Queue:
         value_deserializer: Deserializer[Value] | None = None,
     ) -> LazyTable[Key, Value]: ...
 
+    @with_checked_options
     def table(
         self,
         *,
@@ -478,6 +481,7 @@ class Queue:
 
     # --- working --------------------------------------------------------------------------------------
 
+    @with_checked_options
     def worker(
         self,
         group: str,

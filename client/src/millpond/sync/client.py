@@ -11,6 +11,7 @@ from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
 from millpond._core.keys.entries import check_lazy_options
+from millpond._core.option_names import with_checked_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._runtime.failing import with_callers_error
 from millpond._runtime.loop_thread import LoopThread
@@ -39,6 +40,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
+@with_checked_options
 def connect(
     bootstrap: str | None = None,
     *,
@@ -493,6 +495,7 @@ class Client(Closing):
         need: Need = "new work",
     ) -> LazyTable[Key, Value]: ...
 
+    @with_checked_options
     def table(
         self,
         topic: str,

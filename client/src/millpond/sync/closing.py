@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, TypeVar
 
 from millpond._runtime.failing import with_callers_error
 from millpond._runtime.loop_thread import LoopThread
 from millpond._runtime.opening import Openable
+
+# Used instead of `Self`, which Jedi resolves to the base class, so that editors would complete nothing.
+Entered = TypeVar("Entered", bound="Closing")
 
 
 class Closing:
@@ -17,7 +20,7 @@ class Closing:
     _inner: Openable
     _thread: LoopThread
 
-    def __enter__(self) -> Self:
+    def __enter__(self: Entered) -> Entered:  # noqa: PYI019 - see `Entered`
         return self
 
     def __exit__(

@@ -4,10 +4,10 @@ Celery's.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Iterable
-from functools import wraps
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
+
+from millpond._core import option_names
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -54,14 +54,7 @@ _ATTRIBUTES: Final = {
 
 def check_options(owner: str, given: Iterable[str], known: Collection[str]) -> None:
     """Raise TypeError for an option that is not `known`. `owner` is such as "a task"."""
-    for name in given:
-        if name in known:
-            continue
-        from difflib import get_close_matches  # noqa: PLC0415 - only for this error
-
-        similar = [f"did you mean `{match}=`?" for match in get_close_matches(name, known, 1, cutoff=0.75)]
-        advice = _OPTIONS.get(name) or next(iter(similar), f"its options are {', '.join(sorted(known))}")
-        raise TypeError(f"{owner} has no option {name!r}; {advice}")
+    option_names.check_options(owner, given, known, _OPTIONS)
 
 
 def advice_on_arguments(unknown: Iterable[str]) -> str:
@@ -76,15 +69,7 @@ def advice_on_arguments(unknown: Iterable[str]) -> str:
 
 def with_checked_options(method: F) -> F:
     """Let `check_options` refuse the unknown keywords of a method."""
-    known = frozenset(inspect.signature(method).parameters) - {"self"}
-    owner = f"{method.__name__}()"
-
-    @wraps(method)
-    def checked(*args: Any, **options: Any) -> Any:
-        check_options(owner, options, known)
-        return method(*args, **options)
-
-    return cast("F", checked)
+    return option_names.with_checked_options(method, _OPTIONS)
 
 
 def missing_attribute(self: object, name: str) -> Any:

@@ -687,6 +687,7 @@ class App:
         """
         from millpond.tasks.worker import Worker  # noqa: PLC0415 - only workers need it
 
+        check_options("a worker", options, WorkerOptions.__annotations__)
         import_all(self._include)
         return Worker(self, **options)
 

@@ -110,11 +110,20 @@ class PartialDelivery(MillpondError, code=ErrorCode.PARTIAL_DELIVERY, status="AB
 
 
 class ClientClosed(MillpondError, code=ErrorCode.CLIENT_CLOSED, status="CANCELLED"):
-    """The client, producer, consumer or other object is closed. Create a new one."""
+    """The client, producer, consumer or other object is closed, or is not open yet.
+
+    Replace a closed object with a new one. Open a new asyncio object with `async with` or `await`.
+    """
 
     what: str
     outcome: Outcome = Outcome.NOT_WRITTEN
     message = "this {what} is closed"
+    _is_unopened = False
+
+    def __str__(self) -> str:
+        if self._is_unopened:
+            return f"this {self.what} is not open yet: await it, or enter it with `async with`"
+        return super().__str__()
 
 
 class ForkedClient(MillpondError, code=ErrorCode.FORKED_CLIENT, status="FAILED_PRECONDITION"):
