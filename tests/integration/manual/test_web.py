@@ -18,6 +18,7 @@ import pytest
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
+from tests.integration.manual.quickstart import localhost
 
 PAGE = Path(__file__).parents[3] / "docs/streams/web.md"
 BLOCKS = [
@@ -34,7 +35,7 @@ class Site:
     def __init__(self, directory, cluster):
         self.directory, self.cluster = directory, cluster
         self.environment = os.environ | {
-            "MILLPOND_BOOTSTRAP": cluster.bootstrap,
+            "MILLPOND_BOOTSTRAP": localhost(cluster),
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(directory),
         }
@@ -52,11 +53,13 @@ class Site:
         )
 
     @contextmanager
-    def running(self, first_word, app="shop"):
+    def running(self, first_word, app=None):
         """A server or a program of the page inside the block; its address."""
         address = f"127.0.0.1:{free_ports(1)[0]}"
         command = COMMANDS.get(first_word, f"python {first_word}")
-        command = command.replace("8000", address.rpartition(":")[2]).replace("shop:app", f"{app}:app")
+        command = command.replace("8000", address.rpartition(":")[2])
+        if app is not None:
+            command = re.sub(r"\w+:app", f"{app}:app", command)
         log = self.directory / f"{first_word}.log"
         with log.open("wb") as output:
             server = subprocess.Popen(
@@ -116,6 +119,12 @@ def taken(*request):
     while (answer := status(*request))[0] == 503 and time.monotonic() < until:
         pass
     return answer[0] == 201
+
+
+def test_a_fastapi_application_sends_with_the_producer_of_its_lifespan(site):
+    with site.running("uvicorn", app="api") as address:
+        assert status(address, "/clicks?page=home", "POST", b"") == (201, None)
+    assert site.receives("clicks", (None, b"home"))
 
 
 def test_requests_are_taken_refused_while_the_cluster_is_away_and_taken_again(site):
@@ -185,6 +194,14 @@ def test_a_task_of_celery_sends(site):
 
 
 def test_every_block_of_the_page_is_run():
-    assert set(FILES) == {"events.py", "shop.py", "outbox.py", "clicks.py", "tasks.py", "packing.py"}
+    assert set(FILES) == {
+        "api.py",
+        "events.py",
+        "shop.py",
+        "outbox.py",
+        "clicks.py",
+        "tasks.py",
+        "packing.py",
+    }
     assert set(COMMANDS) == {"millpond", "gunicorn", "uvicorn", "mkdir", "python"}
     assert len(FILES) + len(COMMANDS) == len(BLOCKS)
