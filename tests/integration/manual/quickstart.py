@@ -63,7 +63,7 @@ def follow_quickstart(cluster, tmp_path):
     with ExitStack() as workers:
         printed = [run(cluster, tmp_path, workers, block) for block in steps[:failover]]
         assert any(output.endswith("created\npaid\n") for output in printed)
-        cluster.kill(0)
+        cluster.kill(1)  # new programs connect through the first broker
         assert "created\npaid\nshipped\ndelivered\n" in run(cluster, tmp_path, workers, steps[failover])
         printed = [run(cluster, tmp_path, workers, block) for block in steps[failover + 1 :]]
         assert any("not enough values" in output for output in printed), "the failed job's error"

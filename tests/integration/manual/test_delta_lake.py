@@ -41,7 +41,7 @@ async def test_every_record_is_one_row_after_kills_and_overlapping_runs(tmp_path
                 try:
                     assert await sinks[0].stdout.readline()
                     if turn == 1:
-                        cluster.kill(0)
+                        cluster.kill(1)  # new programs connect through the first broker
                         await load.progress()
                     assert await sinks[1].stdout.readline()
                 finally:
