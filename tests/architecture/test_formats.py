@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from millpond.wire import feature_levels
 from millpond._core.backup import snapshot as snapshot_of_backup
 from millpond._core.mirror import head
 from millpond._local.up import cluster_file
@@ -23,7 +24,7 @@ WRITTEN = {
     "Raft log of the metadata": raft_log.FORMAT,
     "metadata command": command_codec.FORMAT,
     "metadata snapshot": snapshot.FORMAT,
-    "feature level": commands.FEATURE_LEVEL,
+    "feature level": feature_levels.FEATURE_LEVEL,
     "state of a coordinator": coordination.FORMAT,
     "scheduled message": messages.MESSAGE,
     "handshake between brokers": handshake.VERSION,
@@ -53,4 +54,4 @@ def test_all_that_is_not_released_shares_one_feature_level() -> None:
     released = max(levels_of_releases().values())
     named = re.findall(r"\blevel\s(\d+)", PAGE.read_text(encoding="utf-8"))
     assert max(map(int, named)) == released + 1
-    assert commands.FEATURE_LEVEL in (released, released + 1)
+    assert feature_levels.FEATURE_LEVEL in (released, released + 1)

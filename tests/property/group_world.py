@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from millpond.wire.errors import MillpondError, NotLeader, UnknownMember
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.coordination import Coordinator, CoordinatorCall, load, slices
 from millpond_broker.core.groups.events import Assigned, Released, Revoked
 from millpond_broker.core.groups.machine import GroupMachine
@@ -30,7 +31,6 @@ from millpond_broker.core.groups.requests import (
 )
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Position
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 
 SESSION_MS = 10_000
 STEP_MS = 500

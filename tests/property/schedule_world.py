@@ -7,8 +7,8 @@ from __future__ import annotations
 from random import Random
 from typing import NamedTuple
 
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.coordination import Coordinator, CoordinatorCall
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.schedules.due_index import due_ms_of
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Produce, Remove, Schedule, ScheduleMachine

@@ -10,10 +10,10 @@ import pytest
 
 from millpond.errors import BrokerNotReady, UnsupportedFormat
 from millpond.wire import compression
+from millpond.wire.feature_levels import DEFERRED_LEVEL, FEATURE_LEVEL
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.internal_topics import QUEUES
-from millpond_broker.core.metadata.commands import DEFERRED_LEVEL, FEATURE_LEVEL
 from millpond_broker.core.queues import available_records
 from millpond_broker.queues import transfers
 from tests.property.damaging import damage

@@ -33,10 +33,10 @@ from unittest.mock import patch
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.wire.errors import MillpondError, Outcome
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.config import Config, load
 from millpond_broker.core.metadata.apply import BrokerState
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topics import PARTITIONS_TOTAL_MAX
 from millpond_broker.metadata.command_codec import encode_snapshot

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import millpond
 from millpond.gateways import view_of
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from tests.support.cluster import healed
 from tests.support.history import EARLIER_VERSION, RELEASED, ROOT, NoHistory, extract_source
 from tests.support.results import print_result

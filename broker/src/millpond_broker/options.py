@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.replication.throttle import CATCH_UP_BYTES_PER_SECOND

@@ -28,6 +28,7 @@ from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.durations import Duration
 from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.feature_levels import VALUES_LEVEL
 from millpond.wire.needs import NEED_CODES, Need
 
 __all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]
@@ -35,8 +36,6 @@ __all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 SCAN_MAX: Final = 1000
 """The most messages that a step of `scan_scheduled` takes from each broker."""
-VALUES_LEVEL: Final = 10
-"""The feature level from which all brokers can list values."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ import pytest
 from millpond.v1 import metadata_pb2, produce_pb2
 from millpond.wire.batch import Producer
 from millpond.wire.errors import DirectoryInUse
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from tests.integration.broker.disk_use import used_bytes
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain

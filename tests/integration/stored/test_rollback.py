@@ -10,7 +10,8 @@ import pytest
 from millpond._definitions import state
 from millpond.errors import UnsupportedFormat
 from millpond.testing import LocalCluster
-from millpond_broker.core.metadata.commands import DEFINITIONS_LEVEL, FEATURE_LEVEL, HOLD_VARIABLE
+from millpond.wire.feature_levels import DEFINITIONS_LEVEL, FEATURE_LEVEL
+from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from tests.integration.stored.archives import check, extracted
 from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import until

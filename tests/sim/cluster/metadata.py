@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, Protocol
 
+from millpond.wire.feature_levels import REPLICATION_LEVEL
 from millpond_broker.core.metadata.apply import EMPTY, CommandResult, MetadataImage, apply
-from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Envelope, InitCluster, Voter
+from millpond_broker.core.metadata.commands import Envelope, InitCluster, Voter
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
 from millpond_broker.metadata import command_codec
 from millpond_broker.metadata.log import CommittedEntry

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 from millpond.v1 import produce_pb2
+from millpond.wire.feature_levels import COMPARISON_LEVEL, FEATURE_LEVEL
 from millpond_broker import app
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.config import Config, load
-from millpond_broker.core.metadata.commands import COMPARISON_LEVEL, FEATURE_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterLog

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from millpond.client import Client
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.cluster.internal_topics import topic_id_of
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.metadata.image import PartitionImage
 from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.sdk import SdkProcess, installed

@@ -11,9 +11,10 @@ from random import Random
 from typing import Any, Final
 from zlib import crc32
 
+from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
 from millpond_broker.config import Config
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, REPLICATION_LEVEL, Voter
+from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.core.replication.leader import Acks
 from tests.sim.cluster.calls import DOMAIN, Seen
 from tests.sim.cluster.metadata import Voters

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
 from millpond_broker.core.metadata.apply import EMPTY, Applied, MetadataImage, PartitionImage, apply
 from millpond_broker.core.metadata.commands import (
-    REPLICA_FETCH_LEVEL,
     ClaimController,
     Command,
     CreateTopic,

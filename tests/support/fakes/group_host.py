@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.coordination import Coordinator, CoordinatorCall, load, slices
 from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import Confirm, Join, Rebalance, Topic, Topics
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 
 
 def topics(version=1, /, **partitions):

@@ -5,16 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 
+from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
-from millpond_broker.core.metadata.commands import (
-    FEATURE_LEVEL,
-    REPLICATION_LEVEL,
-    Command,
-    Envelope,
-    InitCluster,
-    RegisterBroker,
-    Voter,
-)
+from millpond_broker.core.metadata.commands import Command, Envelope, InitCluster, RegisterBroker, Voter
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
 from millpond_broker.metadata.command_codec import encode_snapshot
 from millpond_broker.metadata.log import CommittedEntry

@@ -2,8 +2,10 @@
 
 import pytest
 
-from millpond._transport.admin.rights import VIEW_LEVEL, explaining_view
+from millpond.wire import feature_levels
+from millpond._transport.admin.rights import explaining_view
 from millpond.errors import InvalidRequest
+from millpond.wire.feature_levels import VIEW_LEVEL
 from millpond_broker.core.access.changes import parse_rule
 from millpond_broker.core.metadata import commands
 
@@ -11,9 +13,9 @@ from millpond_broker.core.metadata import commands
 @pytest.mark.parametrize(
     ("level", "operation", "kind", "told"),
     [
-        (commands.VIEW_LEVEL - 1, "view", "topic", "once all brokers have been upgraded"),
-        (commands.VIEW_LEVEL - 1, "look", "topic", "no rule can allow 'look'"),
-        (commands.VIEW_LEVEL, "view", "table", "no rules for a 'table'"),
+        (feature_levels.VIEW_LEVEL - 1, "view", "topic", "once all brokers have been upgraded"),
+        (feature_levels.VIEW_LEVEL - 1, "look", "topic", "no rule can allow 'look'"),
+        (feature_levels.VIEW_LEVEL, "view", "table", "no rules for a 'table'"),
     ],
 )
 def test_only_that_refusal_hints_at_upgrading(level, operation, kind, told):

@@ -24,9 +24,10 @@ from typing import Final
 
 from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token, token_id_of
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.feature_levels import ACCESS_LEVEL, WITHDRAWALS_LEVEL
 from millpond.wire.text_files import text_of
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.commands import ACCESS_LEVEL, WITHDRAWALS_LEVEL, SetToken
+from millpond_broker.core.metadata.commands import SetToken
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event

@@ -12,15 +12,9 @@ from typing import Final
 
 from millpond.wire.credentials import ScramKeys, Verifier, spare_id_of
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.feature_levels import ACCESS_LEVEL, OTHER_KEYS_LEVEL
 from millpond_broker.core.metadata.access import AccessImage
-from millpond_broker.core.metadata.commands import (
-    ACCESS_LEVEL,
-    OTHER_KEYS_LEVEL,
-    DeleteUser,
-    RevokeToken,
-    SetToken,
-    SetUser,
-)
+from millpond_broker.core.metadata.commands import DeleteUser, RevokeToken, SetToken, SetUser
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.system import Clock
 

@@ -40,11 +40,11 @@ from millpond.wire.credentials import (
     verifier_of,
 )
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Unauthenticated
+from millpond.wire.feature_levels import ACCESS_LEVEL
 from millpond_broker.access.jwts import HasMetadata, Jwt, Jwts
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.access.scram import Exchange, client_first, is_key_of, unknown
-from millpond_broker.core.metadata.commands import ACCESS_LEVEL
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.system import Clock

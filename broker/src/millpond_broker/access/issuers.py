@@ -10,8 +10,9 @@ import logging
 from contextlib import suppress
 from typing import Final
 
-from millpond.wire.credentials import ISSUERS_LEVEL, check_client_id_level
+from millpond.wire.credentials import check_client_id_level
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.feature_levels import ISSUERS_LEVEL
 from millpond_broker.access import providers
 from millpond_broker.access.jwts import HasMetadata
 from millpond_broker.cluster.controller import Controller

@@ -30,8 +30,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.errors import NotADataDirectory
+from millpond.wire.feature_levels import REPLICATION_LEVEL
 from millpond_broker.core.metadata.apply import MetadataImage
-from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, AddVoter, Envelope, InitCluster, Voter
+from millpond_broker.core.metadata.commands import AddVoter, Envelope, InitCluster, Voter
 from millpond_broker.metadata.command_codec import decode, encode
 from millpond_broker.metadata.member_log import on_disk
 from millpond_broker.metadata.store import (

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.balancer import Balancer
@@ -35,7 +36,7 @@ from millpond_broker.core.cluster.sessions import (
     time_of,
 )
 from millpond_broker.core.metadata.apply import MetadataImage
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ClaimController, Command, SetBalancing
+from millpond_broker.core.metadata.commands import ClaimController, Command, SetBalancing
 from millpond_broker.metadata.proposer import PROPOSE_SECONDS_MAX, Deposed, Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest, Ping, Pong

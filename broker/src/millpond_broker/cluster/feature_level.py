@@ -13,13 +13,9 @@ from functools import partial
 from typing import Final
 
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.feature_levels import FEATURE_LEVEL, FIRST_RECORDED_LEVEL
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.commands import (
-    FEATURE_LEVEL,
-    FIRST_RECORDED_LEVEL,
-    HOLD_VARIABLE,
-    RaiseFeatureLevel,
-)
+from millpond_broker.core.metadata.commands import HOLD_VARIABLE, RaiseFeatureLevel
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.command_codec import decode
 from millpond_broker.metadata.proposer import Metadata

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
+from millpond.wire.feature_levels import LOG_CHANGES_LEVEL
 from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.readiness import Readiness
@@ -27,7 +28,6 @@ from millpond_broker.core.cluster.log_reports import LogChanges, LogReporter
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
-from millpond_broker.core.metadata.commands import LOG_CHANGES_LEVEL
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest

@@ -15,18 +15,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, UnsupportedFormat
+from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
 from millpond_broker.cluster.duplicates import DUPLICATE
 from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
-from millpond_broker.core.metadata.commands import (
-    FEATURE_LEVEL,
-    REPLICATION_LEVEL,
-    Barrier,
-    RegisterBroker,
-    StopBroker,
-)
+from millpond_broker.core.metadata.commands import Barrier, RegisterBroker, StopBroker
 from millpond_broker.core.metadata.image import UNKNOWN_ADDRESS
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.metadata.proposer import Metadata

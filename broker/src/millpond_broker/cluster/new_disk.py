@@ -14,8 +14,9 @@ import logging
 from typing import Final
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import LEAVING_LEVEL
 from millpond_broker.core.metadata.apply import MetadataImage
-from millpond_broker.core.metadata.commands import LEAVING_LEVEL, ForgetBroker
+from millpond_broker.core.metadata.commands import ForgetBroker
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import BootstrapReply, Ping, Pong

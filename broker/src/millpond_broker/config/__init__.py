@@ -23,10 +23,11 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.credentials import is_principal_name
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
 from millpond.wire.text_files import NotText, text_of
 from millpond_broker.config.address import Address, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, REPLICATION_LEVEL
+from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from millpond_broker.core.replication.throttle import CATCH_UP_BYTES_PER_SECOND
 
 ENVIRONMENT_PREFIX: Final = "MILLPOND_"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL
+from millpond.wire.feature_levels import LEADERSHIP_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 
 

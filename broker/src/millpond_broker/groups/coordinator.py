@@ -23,6 +23,7 @@ from millpond.wire.errors import (
     RecordTooLarge,
     UnknownGroup,
 )
+from millpond.wire.feature_levels import GROUP_BEGINNINGS_LEVEL, PATTERNS_LEVEL
 from millpond_broker.coordinators.host import Caller, MachineHost, Reply
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import Ask
@@ -48,7 +49,6 @@ from millpond_broker.core.groups.requests import (
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
-from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL, PATTERNS_LEVEL
 from millpond_broker.core.metadata.image import ClusterRole
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.groups.lag import LagMonitor

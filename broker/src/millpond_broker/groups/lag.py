@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from millpond.wire.feature_levels import LAG_LEVEL
 from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.backoff import Backoff
@@ -26,7 +27,6 @@ from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.groups.requests import Topics
 from millpond_broker.core.groups.state import CONSUMERS, Group, Member, Position, StoredPosition
 from millpond_broker.core.groups.stuck import MemberName, Progress, StuckMembers
-from millpond_broker.core.metadata.commands import LAG_LEVEL
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge

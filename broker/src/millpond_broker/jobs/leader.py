@@ -17,7 +17,7 @@ from millpond._jobs.owner.change import Write
 from millpond._jobs.owner.commands import Answer, Command, Finish, decode_answer
 from millpond._jobs.sizes import VALUE_BYTES_MAX, value_bytes_max_in
 from millpond.wire.errors import BrokerNotReady, Outcome, TooManyKeys
-from millpond.wire.jobs import CATALOG_LEVEL, LARGE_VALUES_LEVEL
+from millpond.wire.feature_levels import CATALOG_LEVEL, LARGE_VALUES_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.jobs.lanes import Lanes, name_of_id

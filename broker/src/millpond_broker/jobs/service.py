@@ -17,7 +17,7 @@ from millpond._jobs.call import encode as encode_json
 from millpond._jobs.owner.commands import Sighting, decode_command
 from millpond.wire.companions import DEAD, DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
-from millpond.wire.jobs import JOBS_LEVEL
+from millpond.wire.feature_levels import JOBS_LEVEL
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.metadata.image import MetadataImage

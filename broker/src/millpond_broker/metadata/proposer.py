@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, OperationTimeout
-from millpond.wire.standby import ROLES_LEVEL
+from millpond.wire.feature_levels import ROLES_LEVEL
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage, may_have_forgotten
 from millpond_broker.core.metadata.commands import Command, Envelope

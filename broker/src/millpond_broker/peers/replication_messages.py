@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
-from millpond_broker.core.metadata.commands import ROWS_LEVEL
+from millpond.wire.feature_levels import ROWS_LEVEL
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, FetchPosition, Push
 
 

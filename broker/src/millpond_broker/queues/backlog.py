@@ -23,12 +23,13 @@ from typing import Any, Final, NamedTuple
 from millpond.wire.batch import Batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
+from millpond.wire.feature_levels import QUEUE_SETTINGS_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
-from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
+from millpond_broker.core.metadata.commands import SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.dead_letter_retention import retention_extension
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable

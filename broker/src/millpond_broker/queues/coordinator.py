@@ -13,12 +13,12 @@ from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading, MillpondError
+from millpond.wire.feature_levels import LOSSES_LEVEL, QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES
 from millpond_broker.core.groups.requests import ClaimName, ReleaseName
-from millpond_broker.core.metadata.commands import LOSSES_LEVEL, QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
 from millpond_broker.core.queues.machine import (

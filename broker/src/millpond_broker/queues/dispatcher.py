@@ -23,15 +23,10 @@ from typing import Final, NamedTuple, TypeVar
 
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
+from millpond.wire.feature_levels import DEFERRED_LEVEL, HOLDERS_LEVEL, LETTERS_LEVEL, SINGLE_MESSAGES_LEVEL
 from millpond.wire.ranges import Range
 from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.commands import (
-    DEFERRED_LEVEL,
-    HOLDERS_LEVEL,
-    LETTERS_LEVEL,
-    SINGLE_MESSAGES_LEVEL,
-)
 from millpond_broker.core.queues.administration import offsets_with_needed_keys
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.lease_table import LeaseTable

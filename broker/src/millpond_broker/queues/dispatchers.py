@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady
-from millpond_broker.core.metadata.commands import DEFERRED_LEVEL
+from millpond.wire.feature_levels import DEFERRED_LEVEL
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Key, Loaded, ReadProgress
 from millpond_broker.core.queues.settings import QueueSettings

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.feature_levels import HOLDERS_LEVEL
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import HOLDERS_LEVEL
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues.administration import describe

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import SHARES_LEVEL
 from millpond.wire.turns import STARVATION_SECONDS
 from millpond_broker.core.cluster.companions import companions_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
@@ -26,8 +27,6 @@ from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskSha
 from millpond_broker.core.queues.settings import queue_topic
 from millpond_broker.system import Clock
 
-SHARES_LEVEL: Final = 11
-"""The feature level from which coordinators hand out shares."""
 ASK_SECONDS: Final = 0.25
 """The pause between two requests for a share."""
 IDLE_SECONDS: Final = 10.0

@@ -20,17 +20,12 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
+from millpond.wire.feature_levels import LETTERS_LEVEL, QUEUE_SETTINGS_LEVEL
 from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
 from millpond_broker.core.groups.state import WORKERS
-from millpond_broker.core.metadata.commands import (
-    LETTERS_LEVEL,
-    QUEUE_SETTINGS_LEVEL,
-    DeleteQueue,
-    SetQueue,
-    SetQueueDefaults,
-)
+from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.metadata.queues import check_not_compacted
 from millpond_broker.core.queues.machine import DeleteProgress, Key, Loaded, LoadProgress

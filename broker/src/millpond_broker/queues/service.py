@@ -20,16 +20,16 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
-from millpond.wire.ranges import OffsetSet, Range
-from millpond_broker.coordinators.internal_producer import InternalProducer
-from millpond_broker.coordinators.transaction_inquiry import Ask
-from millpond_broker.core.metadata.commands import (
+from millpond.wire.feature_levels import (
     DEFERRED_LEVEL,
     RECEIPTS_LEVEL,
     SINGLE_MESSAGES_LEVEL,
     TRANSACTIONS_LEVEL,
-    SetQueue,
 )
+from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.coordinators.internal_producer import InternalProducer
+from millpond_broker.coordinators.transaction_inquiry import Ask
+from millpond_broker.core.metadata.commands import SetQueue
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import (
     LISTED_MAX,

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
+from millpond.wire.feature_levels import RECEIPTS_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL
 from millpond_broker.core.queues.holders import HoldersChange
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Granted, Key, StoreProgress

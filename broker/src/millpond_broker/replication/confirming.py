@@ -16,7 +16,8 @@ from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader
-from millpond_broker.core.metadata.commands import KEYS_LEVEL, Barrier
+from millpond.wire.feature_levels import KEYS_LEVEL
+from millpond_broker.core.metadata.commands import Barrier
 from millpond_broker.core.replication.isr import IsrTracker
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.replication.partition import Key, Partition

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
 from millpond_broker.core.metadata.balancing import running_copies, throttle_of_moves
-from millpond_broker.core.metadata.commands import REPLICA_FETCH_LEVEL
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.topics import EPOCH_MAX
 from millpond_broker.core.replication.isr import Member

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from millpond.wire.companions import TO_BE_REPLACED
+from millpond.wire.feature_levels import COMPARISON_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.cluster.internal_topics import is_internal, shown_name
 from millpond_broker.core.keys.admission import KeyRules
-from millpond_broker.core.metadata.commands import COMPARISON_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.image import PRIMARY, ClusterRole, TopicImage
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.storage.batch_changes import AS_SENT, BatchSettings

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.metadata.commands import COMPARISON_LEVEL
+from millpond.wire.feature_levels import COMPARISON_LEVEL
 from millpond_broker.core.metadata.image import PartitionImage
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.isr_requests import Requests

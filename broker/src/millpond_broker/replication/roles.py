@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from millpond.wire.errors import CorruptBatch, NotLeader
+from millpond.wire.feature_levels import COMPARISON_LEVEL
 from millpond_broker.core.cluster.comparison import LogReport
-from millpond_broker.core.metadata.commands import COMPARISON_LEVEL
 from millpond_broker.core.metadata.image import PartitionImage, TopicImage
 from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
 from millpond_broker.core.replication.doubt import predates_doubt

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from millpond.v1 import errors_pb2, metadata_pb2
-from millpond.wire.credentials import CLIENT_ID_LEVEL
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import CLIENT_ID_LEVEL, DEFINITIONS_LEVEL, EXACT_LEVEL_MAX
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
@@ -18,7 +18,6 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
-from millpond_broker.core.metadata.commands import DEFINITIONS_LEVEL, EXACT_LEVEL_MAX
 from millpond_broker.core.metadata.incarnations import start_number
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller

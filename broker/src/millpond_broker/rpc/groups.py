@@ -15,13 +15,13 @@ import grpc
 from millpond._streams.message_writer import Messages
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError, UnknownGroup
+from millpond.wire.feature_levels import MEMBER_HOSTS_LEVEL
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
 from millpond_broker.core.groups.state import Position
-from millpond_broker.core.metadata.commands import MEMBER_HOSTS_LEVEL
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
 from millpond_broker.rpc.calls import Context, bidi, unary

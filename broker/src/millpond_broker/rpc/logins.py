@@ -13,12 +13,12 @@ from typing import Final
 
 from millpond.v1 import access_pb2 as pb
 from millpond.wire.errors import InvalidRequest, Unauthenticated, UnsupportedFormat
+from millpond.wire.feature_levels import DEVICES_LEVEL
 from millpond.wire.mqtt_rights import MESSAGES, SESSIONS, TOPICS
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import Caller, PresentedCredentials, ticket_of
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import GRANTED, Kind, Operation, Resource
-from millpond_broker.core.metadata.commands import DEVICES_LEVEL
 from millpond_broker.rpc.gate import gate
 
 TICKETS_MAX: Final = 500

@@ -18,6 +18,7 @@ from millpond._streams.notices import ALIVE, SIGNS_KEY
 from millpond._streams.pieces import Pieces
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond.wire.feature_levels import GREETINGS_LEVEL
 from millpond_broker.access.authorizer import Caller, EncodedImage
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
@@ -42,8 +43,6 @@ from millpond_broker.rpc.gate import (
 from millpond_broker.rpc.turnstile import Turnstile
 from millpond_broker.ticks import seconds_to_tick
 
-GREETINGS_LEVEL: Final = 11
-"""From this level on every broker greets its streams, so a client may wait for that (rule N4)."""
 IDLE_SECONDS: Final = 1.0
 """How often an empty update is sent on a watch without changes, unless the client asks for fewer. Its absence
 shows that a broker hangs, long before the connection is closed."""

@@ -12,22 +12,14 @@ import grpc
 
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.feature_levels import ACCESS_LEVEL, DEVICES_LEVEL, VIEW_LEVEL
 from millpond_broker.access.authorizer import permission_for_name
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.issuers import is_group, is_local
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import TENANT, Kind, Operation, Resource, Rule
-from millpond_broker.core.metadata.commands import (
-    ACCESS_LEVEL,
-    DEVICES_LEVEL,
-    VIEW_LEVEL,
-    ChangeMembers,
-    ChangeQuota,
-    ChangeRules,
-    Command,
-    RuleTexts,
-)
+from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, ChangeRules, Command, RuleTexts
 from millpond_broker.core.metadata.subjects import subject_warnings
 from millpond_broker.rpc.admin import CHANGE_BYTES_MAX
 from millpond_broker.rpc.calls import unary

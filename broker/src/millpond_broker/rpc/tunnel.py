@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 
 from millpond.v1.metadata_pb2 import TunnelRequest, TunnelResponse
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.feature_levels import TUNNELS_LEVEL
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import address_key
 from millpond_broker.broker import Broker
@@ -25,8 +26,6 @@ from millpond_broker.core.metadata.image import BrokerImage
 from millpond_broker.peers.control_messages import Failed, TunnelNotice
 from millpond_broker.rpc.calls import Context, parse
 
-TUNNELS_LEVEL: Final = 11
-"""The feature level that the member at the tunnel's end has to support."""
 HELD_PER_FREE: Final = 3
 """One user at one address gets no more tunnels once it has this many for each one that is still free. So no
 user can take them all."""

@@ -27,6 +27,13 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
+from millpond.wire.feature_levels import (
+    OWN_RIGHTS_LEVEL,
+    SCHEDULES_LEVEL,
+    SINGLE_MESSAGES_LEVEL,
+    STAGED_SCHEDULES_LEVEL,
+    WAITS_LEVEL,
+)
 from millpond.wire.jobs import is_follow_up
 from millpond.wire.schedules import MadeId, made_id, partition_of
 from millpond_broker.coordinators.internal_producer import InternalProducer
@@ -34,13 +41,6 @@ from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import CoordinatorCall
-from millpond_broker.core.metadata.commands import (
-    OWN_RIGHTS_LEVEL,
-    SCHEDULES_LEVEL,
-    SINGLE_MESSAGES_LEVEL,
-    STAGED_SCHEDULES_LEVEL,
-    WAITS_LEVEL,
-)
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of, instant, target_of
 from millpond_broker.core.schedules.events import CODEC, Cancelling, Opened

@@ -22,11 +22,11 @@ from millpond.wire.clocks import is_ahead
 from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
+from millpond.wire.feature_levels import GIVING_UP_LEVEL
 from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.coordinators.holds import Holds
 from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import CoordinatorCall
-from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.schedules.changes import range_end, range_start
 from millpond_broker.core.schedules.events import LossAccepted

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from millpond.wire.errors import BrokerNotReady, IncompatibleSchema, InvalidSchema, MillpondError
+from millpond.wire.feature_levels import SCHEMAS_LEVEL
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEMAS
 from millpond_broker.core.leadership import Leadership, leadership_of
-from millpond_broker.core.metadata.commands import SCHEMAS_LEVEL
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.schemas.machine import (
     Configure,

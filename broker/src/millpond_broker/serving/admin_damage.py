@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, UnsupportedFormat
+from millpond.wire.feature_levels import GIVING_UP_LEVEL
 from millpond.wire.ranges import OffsetSet
-from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.replication.replica_manager import ReplicaManager
 

@@ -18,6 +18,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
+from millpond.wire.feature_levels import BALANCING_LEVEL, LEAVING_LEVEL
 from millpond_broker.core.cluster.admin_requests import (
     new_reassignment,
     preferred_elections,
@@ -28,8 +29,6 @@ from millpond_broker.core.cluster.internal_topics import shown_name, topic_id_of
 from millpond_broker.core.metadata.apply import BrokerImage, MetadataImage, TopicImage
 from millpond_broker.core.metadata.brokers import why_not_raise
 from millpond_broker.core.metadata.commands import (
-    BALANCING_LEVEL,
-    LEAVING_LEVEL,
     Assignment,
     Barrier,
     BrokerStart,

@@ -9,7 +9,8 @@ from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest, TopicExists, UnsupportedFormat
-from millpond.wire.standby import ROLES, ROLES_LEVEL
+from millpond.wire.feature_levels import ROLES_LEVEL
+from millpond.wire.standby import ROLES
 from millpond_broker.core.cluster.internal_topics import new_internal_topic, staging_topic
 from millpond_broker.core.metadata.commands import ID_BYTES, SetRole
 from millpond_broker.core.metadata.image import MetadataImage

@@ -18,6 +18,12 @@ from itertools import islice
 from typing import Any, Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, UnknownPartition, UnsupportedFormat
+from millpond.wire.feature_levels import (
+    HELD_COMMITS_LEVEL,
+    LEADERSHIP_LEVEL,
+    POWER_LOSS_LEVEL,
+    TRANSACTIONS_LEVEL,
+)
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
@@ -26,7 +32,6 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.leadership import Leadership, latest_leadership, leadership_of
-from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, POWER_LOSS_LEVEL, TRANSACTIONS_LEVEL
 from millpond_broker.core.metadata.image import PRIMARY, ClusterRole
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
@@ -78,8 +83,6 @@ IDLE_MS_MAX: Final = 7 * 24 * 3_600_000
 ASK_SECONDS_MAX: Final = 3.0
 INQUIRE_SECONDS_MAX: Final = 2.0
 """How long an inquiry waits for markers to be written: less than its sender waits for the answer."""
-HELD_COMMITS_LEVEL: Final = 11
-"""The feature level from which every coordinator can hold its commits for a backup."""
 NotifyGroup = Callable[[str, Decision], Awaitable[bool]]
 """Sends an outcome to a consumer group, and returns whether the group has it."""
 PRODUCER_ID_BITS: Final = 58

@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from millpond._core.cluster_view import TopicView
+from millpond.wire.feature_levels import SHARED_THROTTLE_LEVEL
 from millpond.wire.names import is_reserved_name
-from millpond.wire.rebalance_throttle import SHARED_THROTTLE_LEVEL, decode_throttle, encode_throttle
+from millpond.wire.rebalance_throttle import decode_throttle, encode_throttle
 from millpond.wire.record import TopicPartition
 from millpond.wire.spread import Spread, with_leader
 

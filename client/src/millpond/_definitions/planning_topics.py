@@ -20,10 +20,11 @@ from millpond._transport.admin.topics import create_companion
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
 from millpond_broker.core.metadata import topics
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ID_BYTES, SetTopicConfig
+from millpond_broker.core.metadata.commands import ID_BYTES, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 from millpond_broker.core.queues.dead_letter_retention import retention_changes

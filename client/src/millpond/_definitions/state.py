@@ -15,11 +15,11 @@ from millpond._transport.backup.calls import Stored, read_metadata
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import UnsupportedFormat
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.access.changes import parse_rule
 from millpond_broker.core.access.credentials import Issuer, IssuerSettings, Token
 from millpond_broker.core.access.rules import Rights
 from millpond_broker.core.metadata.access import AccessImage
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.topic_changes import with_topics
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of

@@ -56,6 +56,7 @@ from millpond.wire.errors import (
     TopicExists,
     UnknownTopic,
 )
+from millpond.wire.feature_levels import GROWTH_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
@@ -216,10 +217,6 @@ class ClusterStatus:
     `spare_voters`, the `fragile_topics` that one failure would stop, and `weaknesses`, each with a `kind`,
     `topics`, `message` and `advice`. None if the status is not current, or was requested without topics.
     """
-
-
-_GROWTH_LEVEL = 11
-"""From this feature level on, brokers check ordered queues before a topic grows (rule Q7)."""
 
 
 class Admin(
@@ -436,7 +433,7 @@ class Admin(
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
         deadline = self._connection.deadline(timeout)
         # Older brokers do not check ordered queues, so the client does.
-        if partitions is not None and self._connection.view.feature_level < _GROWTH_LEVEL:
+        if partitions is not None and self._connection.view.feature_level < GROWTH_LEVEL:
             await self._check_order_allows(name, partitions, deadline)
         topic = await calls.alter_topic(
             self._connection,

@@ -16,7 +16,7 @@ from millpond._transport.backup.calls import StoredGroup, StoredTopic
 from millpond._transport.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest
-from millpond.wire.standby import ROLES_LEVEL
+from millpond.wire.feature_levels import ROLES_LEVEL
 
 BEGINNINGS: Final = "beginnings"
 """Their key in a snapshot's `requests`, where earlier versions ignore them."""

@@ -11,7 +11,7 @@ from millpond._core.rebalance import shared_throttle
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
 from millpond._transport.connection import Connection
-from millpond.wire.standby import ROLES_LEVEL
+from millpond.wire.feature_levels import ROLES_LEVEL
 
 
 async def create_topic(

@@ -18,7 +18,8 @@ from millpond._transport.backup.calls import topic_of
 from millpond._transport.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.wire.errors import InvalidConfig, InvalidRequest
-from millpond.wire.origins import NOTES_LEVEL, ORIGIN_NOTE, notes_of_complete_copy
+from millpond.wire.feature_levels import NOTES_LEVEL
+from millpond.wire.origins import ORIGIN_NOTE, notes_of_complete_copy
 from millpond.wire.record import TopicPartition
 
 

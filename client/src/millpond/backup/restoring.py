@@ -46,8 +46,9 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
+from millpond.wire.feature_levels import NOTES_LEVEL
 from millpond.wire.names import check_topic_name
-from millpond.wire.origins import NOTES_LEVEL, request_for_copy
+from millpond.wire.origins import request_for_copy
 from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
 

@@ -16,9 +16,9 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.partition import LEADER_EPOCH, Partition, PendingAppend
 from millpond.wire.batch import DecodedBatch, parse_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.coordination import Event, is_snapshot_due, load, slices
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.queues.events import ProgressLoaded
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, ReadProgress

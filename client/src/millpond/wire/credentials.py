@@ -20,6 +20,7 @@ from itertools import product
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.feature_levels import CLIENT_ID_LEVEL
 
 TOKEN_PREFIX: Final = "mpt_"  # noqa: S105 - what every token begins with
 SECRET_BYTES: Final = 24
@@ -35,10 +36,6 @@ KEY_BYTES: Final = 32
 HASHES: Final = {KEY_BYTES: "sha256", 64: "sha512"}
 """SCRAM's hash functions, by the length of their keys and proofs."""
 PASSWORD_CHARACTERS_MAX: Final = 1024
-ISSUERS_LEVEL: Final = 23
-"""The feature level from which brokers accept the JWTs of identity providers (rule A1)."""
-CLIENT_ID_LEVEL: Final = 24
-"""The feature level from which an issuer can have `match_client_id`."""
 JWT_BYTES_MAX: Final = 32_768
 """The longest token of an identity provider. It has room for 500 groups that are named by UUIDs."""
 

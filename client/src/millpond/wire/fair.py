@@ -8,8 +8,6 @@ from typing import Final
 
 from millpond.wire.errors import InvalidConfig
 
-FAIR_LEVEL: Final = 11
-"""The feature level from which queues can take turns among keys."""
 BY_HEADER: Final = "header:"
 CHARACTERS_MAX: Final = 255
 FAIR: Final = "millpond-fair"

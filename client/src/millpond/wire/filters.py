@@ -20,8 +20,6 @@ from typing import Final, NamedTuple
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.record import Headers
 
-FILTER_LEVEL: Final = 11
-"""The feature level from which queues can have a filter."""
 CHARACTERS_MAX: Final = 2000
 CONDITIONS_MAX: Final = 32
 PATTERN_WORDS_MAX: Final = 32

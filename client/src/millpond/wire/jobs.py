@@ -12,23 +12,6 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import Forbidden
 
-JOBS_LEVEL: Final = 15
-"""The feature level from which the leaders of an app's state topic own its jobs."""
-
-CATALOG_LEVEL: Final = 16
-"""The feature level from which owners list and count jobs, and read a history whose head has its parts."""
-
-STEPS_LEVEL: Final = 17
-"""The feature level that this SDK's commands need. An owner of an earlier level would drop parts of the steps
-that it stores.
-"""
-
-OUTPUT_LEVEL: Final = 21
-"""The feature level from which owners keep the output of jobs."""
-
-LARGE_VALUES_LEVEL: Final = 23
-"""The feature level from which owners keep values of over 900,000 bytes."""
-
 JOB: Final = "job:"
 """The prefix of the keys under which the statuses of jobs are stored."""
 

@@ -17,8 +17,6 @@ from itertools import count, takewhile
 from typing import Any, Final, NamedTuple
 
 ORIGIN_NOTE: Final = "note.origin."
-NOTES_LEVEL: Final = 9
-"""The feature level from which topics have notes."""
 NOTES_MAX: Final = 64
 """The most notes that brokers allow a topic."""
 NOTE_LENGTH_MAX: Final = 256

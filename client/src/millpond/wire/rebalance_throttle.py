@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-SHARED_THROTTLE_LEVEL: Final = 26
-"""The feature level from which brokers understand these values. Older brokers would apply no limit."""
 _BASE: Final = 10**18
 
 

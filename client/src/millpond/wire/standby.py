@@ -8,8 +8,6 @@ Role: TypeAlias = Literal["primary", "draining", "closed", "retired", "standby",
 """A cluster's role in standby replication."""
 ROLES: Final[tuple[Role, ...]] = get_args(Role)
 
-ROLES_LEVEL: Final = 22
-"""The feature level from which a cluster has a role."""
 
 MIRROR_HEADER: Final = "millpond-mirror"
 """The header in which a call names the `since` of the role that it acts for."""

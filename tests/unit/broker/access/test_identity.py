@@ -12,13 +12,13 @@ import pytest
 
 from millpond.wire.credentials import SECRET_BYTES, hash_of, make_token, verifier_of
 from millpond.wire.errors import BrokerNotReady, Unauthenticated
+from millpond.wire.feature_levels import ACCESS_LEVEL
 from millpond_broker.access import identity as module
 from millpond_broker.access.identity import Identity, PresentedCredentials, address_key, open_call
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
-from millpond_broker.core.metadata.commands import ACCESS_LEVEL
 from tests.support.clock import FakeClock
 from tests.support.waiting import until
 

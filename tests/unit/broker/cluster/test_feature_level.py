@@ -9,17 +9,12 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import InvalidConfig, UnsupportedFormat
+from millpond.wire.feature_levels import FEATURE_LEVEL, FIRST_RECORDED_LEVEL
 from millpond_broker.cluster.feature_level import check_hold, record_before_append
 from millpond_broker.config import load
 from millpond_broker.core.cluster.planner import _raise_feature_level
 from millpond_broker.core.cluster.sessions import BrokerSession
-from millpond_broker.core.metadata.commands import (
-    FEATURE_LEVEL,
-    FIRST_RECORDED_LEVEL,
-    HOLD_VARIABLE,
-    Envelope,
-    RaiseFeatureLevel,
-)
+from millpond_broker.core.metadata.commands import HOLD_VARIABLE, Envelope, RaiseFeatureLevel
 from millpond_broker.metadata.command_codec import encode
 from millpond_broker.metadata.raft_log import Entry, EntryKind
 from millpond_broker.metadata.store import Store, format_directory

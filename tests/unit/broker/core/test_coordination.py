@@ -7,6 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, NotLeader, UnsupportedFormat
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.coordination import (
     SNAPSHOT_AFTER_BYTES,
     Coordinator,
@@ -17,7 +18,6 @@ from millpond_broker.core.coordination import (
     load,
     slices,
 )
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from tests.unit.broker.coordinators import counter
 from tests.unit.broker.coordinators.counter import Forget, Forgotten, NewerCounter
 

@@ -1,8 +1,8 @@
 """Rules H9 and C3: what coordinators store about their leader epochs, and how they count on from that."""
 
 from millpond.wire.errors import TransactionAborted
+from millpond.wire.feature_levels import LEADERSHIP_LEVEL
 from millpond_broker.core.leadership import Leadership
-from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL
 from millpond_broker.core.schemas.events import IdReached
 from millpond_broker.core.schemas.machine import IDS_SKIPPED, SKIPPED_ID_MAX, Register, SchemaMachine
 from millpond_broker.core.schemas.state import Schema

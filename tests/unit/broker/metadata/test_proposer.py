@@ -11,10 +11,10 @@ from typing import Any, cast
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, TopicExists
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.cluster.peer_requests import PeerRequests
 from millpond_broker.core.metadata.apply import PROPOSERS_MAX
 from millpond_broker.core.metadata.commands import (
-    FEATURE_LEVEL,
     AllocateProducerIds,
     Barrier,
     BrokerStart,

@@ -11,9 +11,9 @@ import pytest
 
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, CorruptBatch, NotLeader
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.queues import available_records
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.leases import Settlement, Verdict

@@ -8,7 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, CreateTopic
+from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond_broker.core.metadata.commands import CreateTopic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.group_sync import JOURNAL_BLOCK_SECONDS_MAX, OWN_SYNCS_MAX, SLOW_SECONDS
 from tests.support.fakes.brokers import TOPIC, batch, brokers

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.cluster.survivors import logs_in, losses_of
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, DeleteTopic
+from millpond_broker.core.metadata.commands import DeleteTopic
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication import group_sync
 from millpond_broker.storage.document import read_document

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.errors import CorruptBatch
+from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
-from millpond_broker.core.metadata.commands import REPLICA_FETCH_LEVEL
 from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication import segment_repairer
 from tests.support.fakes.brokers import Brokers, Node, brokers

@@ -18,12 +18,11 @@ from millpond.wire.errors import (
     RecordTooLarge,
     StorageFull,
 )
+from millpond.wire.feature_levels import FEATURE_LEVEL, TOPIC_SETTINGS_LEVEL
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators import topic as topics
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import (
-    FEATURE_LEVEL,
-    TOPIC_SETTINGS_LEVEL,
     AddPartitions,
     BrokerStart,
     CreateTopic,

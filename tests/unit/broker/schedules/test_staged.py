@@ -11,12 +11,8 @@ import pytest
 
 from millpond.wire.batch import Producer
 from millpond.wire.errors import BrokerNotReady, ProducerFenced
-from millpond_broker.core.metadata.commands import (
-    STAGED_SCHEDULES_LEVEL,
-    BrokerStart,
-    RaiseFeatureLevel,
-    SetTopicConfig,
-)
+from millpond.wire.feature_levels import STAGED_SCHEDULES_LEVEL
+from millpond_broker.core.metadata.commands import BrokerStart, RaiseFeatureLevel, SetTopicConfig
 from millpond_broker.core.metadata.image import EMPTY
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.log import Transaction

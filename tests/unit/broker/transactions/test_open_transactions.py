@@ -9,7 +9,8 @@ import pytest
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL, FenceBroker
+from millpond.wire.feature_levels import TRANSACTIONS_LEVEL
+from millpond_broker.core.metadata.commands import FenceBroker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome

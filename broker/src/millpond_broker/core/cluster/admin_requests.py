@@ -18,12 +18,12 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from millpond.wire.feature_levels import DEBEZIUM_LEVEL
 from millpond.wire.names import check_topic_name
 from millpond_broker.core.cluster.placement import assign
 from millpond_broker.core.cluster.planner import CHANGES_MAX, unclean_leader
 from millpond_broker.core.metadata.apply import MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.commands import (
-    DEBEZIUM_LEVEL,
     AddPartitions,
     Assignment,
     CreateTopic,

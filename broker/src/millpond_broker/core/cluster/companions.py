@@ -12,9 +12,10 @@ from typing import Final
 
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.feature_levels import OWNERS_LEVEL
 from millpond.wire.origins import ORIGIN_NOTE
 from millpond_broker.core.cluster.admin_requests import new_topic
-from millpond_broker.core.metadata.commands import OWNERS_LEVEL, CreateTopic, SetTopicConfig
+from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 
 SUFFIXES: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)

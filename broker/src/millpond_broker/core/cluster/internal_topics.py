@@ -14,18 +14,12 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.feature_levels import REPLICAS_LEVEL, REPLICATION_LEVEL
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.cluster.admin_requests import REPLICAS_DEFAULT_MAX, new_topic, spread_replicas
-from millpond_broker.core.metadata.commands import (
-    REPLICAS_LEVEL,
-    REPLICATION_LEVEL,
-    CreateTopic,
-    Pairs,
-    ReassignPartitions,
-    SetTopicConfig,
-)
+from millpond_broker.core.metadata.commands import CreateTopic, Pairs, ReassignPartitions, SetTopicConfig
 from millpond_broker.core.metadata.image import STAGING_ID_PREFIX, MetadataImage, TopicImage
 from millpond_broker.core.metadata.replicas import leaving, running
 

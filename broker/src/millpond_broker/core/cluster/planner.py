@@ -13,6 +13,13 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeVar
 
+from millpond.wire.feature_levels import (
+    CLOCKS_LEVEL,
+    COMPARISON_LEVEL,
+    FEATURE_LEVEL,
+    FIRST_RECORDED_LEVEL,
+    REPLICATION_LEVEL,
+)
 from millpond_broker.core.cluster.clocks import agree
 from millpond_broker.core.cluster.comparison import LogReport, can_relieve, is_complete, longest_log
 from millpond_broker.core.cluster.sessions import BrokerSession, time_of, time_to_store
@@ -25,11 +32,6 @@ from millpond_broker.core.metadata.apply import (
 )
 from millpond_broker.core.metadata.brokers import why_not_raise
 from millpond_broker.core.metadata.commands import (
-    CLOCKS_LEVEL,
-    COMPARISON_LEVEL,
-    FEATURE_LEVEL,
-    FIRST_RECORDED_LEVEL,
-    REPLICATION_LEVEL,
     BrokerStart,
     ChangePartitions,
     Command,

@@ -16,6 +16,7 @@ import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from millpond.wire.feature_levels import CLOCKS_LEVEL
 from millpond_broker.core.cluster.clocks import (
     FLOOR_STEP_MS,
     SKEW_MS_MAX,
@@ -27,7 +28,6 @@ from millpond_broker.core.cluster.clocks import (
 from millpond_broker.core.cluster.disk_latency import DiskReport
 from millpond_broker.core.cluster.log_reports import LogChanges, ReportedLogs
 from millpond_broker.core.cluster.room import Room
-from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.replicas import members
 from millpond_broker.core.metadata.topic_changes import tally

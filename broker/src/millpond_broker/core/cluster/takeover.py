@@ -10,9 +10,10 @@ from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from millpond.wire.feature_levels import POWER_LOSS_LEVEL
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.cluster.surviving_logs import Choice
-from millpond_broker.core.metadata.commands import ID_BYTES, POWER_LOSS_LEVEL, Voter
+from millpond_broker.core.metadata.commands import ID_BYTES, Voter
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, frozen
 
 MARK_BYTES: Final = ID_BYTES // 2

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.names import is_plain_name
-from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import (
+from millpond.wire.feature_levels import (
     GROUP_BEGINNINGS_LEVEL,
     GROUP_NAMES_LEVEL,
     LONG_NOTES_LEVEL,
@@ -21,6 +19,8 @@ from millpond_broker.core.metadata.commands import (
     PATTERNS_LEVEL,
     TRANSACTIONS_LEVEL,
 )
+from millpond.wire.names import is_plain_name
+from millpond_broker.core.coordination import Event, EventCodec
 
 AS_KNOWN: Final = -1
 """A metadata version older than any real one. In `Joined`, it means "keep the pattern's known topics"."""

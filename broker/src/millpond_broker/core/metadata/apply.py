@@ -19,7 +19,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from millpond.wire.credentials import ISSUERS_LEVEL
 from millpond.wire.errors import (
     FencedEpoch,
     InternalError,
@@ -27,7 +26,21 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.standby import ROLES_LEVEL
+from millpond.wire.feature_levels import (
+    ACCESS_LEVEL,
+    BALANCING_LEVEL,
+    CLOCKS_LEVEL,
+    FEATURE_LEVEL,
+    ISSUERS_LEVEL,
+    LEAVING_LEVEL,
+    OTHER_KEYS_LEVEL,
+    OWNERS_LEVEL,
+    PROPOSERS_LEVEL,
+    QUEUE_SETTINGS_LEVEL,
+    REPLICAS_LEVEL,
+    REPLICATION_LEVEL,
+    ROLES_LEVEL,
+)
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -41,18 +54,7 @@ from millpond_broker.core.metadata import (
     topics,
 )
 from millpond_broker.core.metadata.commands import (
-    ACCESS_LEVEL,
-    BALANCING_LEVEL,
-    CLOCKS_LEVEL,
-    FEATURE_LEVEL,
     ID_BYTES,
-    LEAVING_LEVEL,
-    OTHER_KEYS_LEVEL,
-    OWNERS_LEVEL,
-    PROPOSERS_LEVEL,
-    QUEUE_SETTINGS_LEVEL,
-    REPLICAS_LEVEL,
-    REPLICATION_LEVEL,
     AddPartitions,
     AddSession,
     AddVoter,

@@ -11,13 +11,10 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, InvalidRequest, UnsupportedFormat
+from millpond.wire.feature_levels import COMPARISON_LEVEL, FEATURE_LEVEL, POWER_LOSS_LEVEL, REPLICATION_LEVEL
 from millpond.wire.names import BROKER_ID_MAX
 from millpond_broker.core.metadata.commands import (
-    COMPARISON_LEVEL,
-    FEATURE_LEVEL,
     ID_BYTES,
-    POWER_LOSS_LEVEL,
-    REPLICATION_LEVEL,
     AddVoter,
     AllocateProducerIds,
     ClaimController,

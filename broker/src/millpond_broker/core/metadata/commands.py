@@ -5,7 +5,7 @@ contains the epochs of the state on which it was decided, so that an outdated co
 (rule 12).
 
 The names of these classes and of their fields are stored names: `metadata.mapper` matches them with the
-protobuf messages. This module also has the feature levels, which most of the broker imports.
+protobuf messages.
 """
 
 from __future__ import annotations
@@ -15,209 +15,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.credentials import ScramKeys
+from millpond.wire.feature_levels import FEATURE_LEVEL_FIRST
 from millpond_broker.core.access.credentials import IssuerSettings, Provider
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 26
-"""The latest feature level whose commands this version supports.
-
-Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
-next one. What each level adds:
-
-- 2: brokers are fenced, and partitions are replicated.
-- 3: a topic's number of replicas can change; brokers ask each other about work queues and consumer lag.
-- 4: work queues have settings (stored with their topics), receipts and reopened messages; messages can be
-  scheduled.
-- 5: users, tokens and rights; webhooks for queues; compaction, and the topic settings that were reserved.
-- 6: schemas and transactions; topics can be restored from a backup.
-- 7: guards for compaction; transactions can schedule messages.
-- 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and serve each other
-  batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
-- 9: topics choose the hash of their keys, and have notes;
-  notes beside offsets have up to 4,096 characters; any text can name a consumer group.
-  Passwords have keys for SCRAM-SHA-512, and for clients that do not normalise them;
-  rules can name MQTT topics, and there can be 20,000 tokens and users;
-  coordinators know the open transactions of gateways.
-- 10: topics can have a key index; followers answer leadership confirmations;
-  single messages of queues can be found, cancelled, and parked until their key has a slot;
-  a reassignment keeps the ELR.
-- 11: topics set their number of idempotency keys;
-  replicas compare their logs after an unclean stop; a leader that nobody reaches hands over;
-  a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
-  queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
-  queues defer the messages that only wait, take turns, and have rates by key; replicas serve each other
-  idempotency keys; logs have a journal, and seal a segment after its successor has begun; `__scheduled`
-  stores accepted losses; queues have `filter` and `give_up_after`; companions name their topic; balancing is
-  automatic; there are tunnels, and the right `view`; the metadata remember two proposers for each broker;
-  brokers report refused writes, buckets of latencies, parked messages and the processes of workers.
-- 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
-  log has lost records.
-- 13: transactional ids and skipped schema ids are stored with their coordinator's leader epoch.
-- 14: a partition records a power loss that left it without a replica in sync; delegated transactions store
-  the leader epochs of their partitions.
-- 15: the leaders of an app's state topic own its jobs.
-- 16: those owners list and count jobs, and pack small histories of jobs.
-- 17: they store the types and the order of steps, and have channels, new runs and graceful cancellations.
-- 18: delayed messages and the retries of queues are stored with the time at which they began to wait.
-- 19: a backup of a queue has that time too.
-- 20: a topic's name may begin with `__debezium-heartbeat.`.
-- 21: the owners of jobs keep their output.
-- 22: a cluster has a role, and can be the standby of another.
-- 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
-- 24: data directories record the level, so that older versions refuse them; replication messages have rows;
-  group members' hosts; an issuer's `match_client_id`.
-- 25: heartbeats carry only the log reports that have changed.
-- 26: brokers share a rebalance's throttle among its moves; bulk traffic takes turns, so producers may send
-  larger batches.
-"""
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
 and has no double underscore, because older brokers reject settings that they do not know."""
-FIRST_RECORDED_LEVEL: Final = 24
-"""The first level that data directories record. Releases with a lower level refuse such a directory."""
-DEFINITIONS_LEVEL: Final = 23
-"""The level that released clients are told, unless a later setting is in use. Their `millpond apply` and
-`export` reject a level that they do not know."""
-EXACT_LEVEL_MAX: Final = 24
-"""The same for the release that reads the level from `exact_feature_level`."""
-FEATURE_LEVEL_FIRST: Final = 1
-"""The level of a new cluster until it is raised."""
-REPLICATION_LEVEL: Final = 2
-"""The level from which a newly registered broker is fenced, and `apply` decides on leaders, ISR and ELR
-(rules 10 to 15)."""
-REPLICAS_LEVEL: Final = 3
-"""The feature level from which `SetTopicConfig` may have `replicas`."""
-QUEUES_LEVEL: Final = 3
-"""The feature level from which brokers understand each other's requests about work queues."""
-RECEIPTS_LEVEL: Final = 4
-"""The feature level from which the state of work queues has counts, receipts and reopened messages."""
-LAG_LEVEL: Final = 3
-"""The feature level from which brokers report the lag of consumer groups to each other."""
-SCHEDULES_LEVEL: Final = 4
-"""The feature level from which messages can be scheduled: older brokers do not know the topic that holds
-them.
-"""
-QUEUE_SETTINGS_LEVEL: Final = 4
-"""The feature level from which the metadata have the queue groups of a topic, with their settings."""
-LETTERS_LEVEL: Final = 5
-"""The feature level from which dead letters are written in batches, and queues have webhooks."""
-ACCESS_LEVEL: Final = 5
-"""The feature level from which the metadata have users, tokens and rights."""
-SCHEMAS_LEVEL: Final = 6
-"""The feature level from which there are schemas: older brokers do not know the topic that holds them."""
-TOPIC_SETTINGS_LEVEL: Final = 5
-"""The level from which topics can be compacted: older brokers neither know these settings, nor what
-compaction asks of a replica (rule 43)."""
-TRANSACTIONS_LEVEL: Final = 6
-"""The feature level from which there are transactions: older brokers would expose aborted records."""
-REBALANCE_LEVEL: Final = 6
-"""The feature level from which topics can limit the rate at which new replicas catch up."""
-RESTORING_LEVEL: Final = 6
-"""The feature level from which topics can be restored: older brokers would let others write to them
-meanwhile.
-"""
-COMPACTION_GUARDS_LEVEL: Final = 7
-"""The level from which `apply` refuses work queues and new partitions for compacted topics, topics remember
-that they have grown, and the time until a record is compacted can be bounded (rule 34).
-"""
-STAGED_SCHEDULES_LEVEL: Final = 7
-"""The feature level from which transactions can schedule messages: older brokers would produce aborted
-ones.
-"""
-INTERVALS_LEVEL: Final = 7
-"""The feature level from which schedules can have intervals, a time to live for each run, and dates as ids.
-"""
-GROUP_BEGINNINGS_LEVEL: Final = 7
-"""The feature level from which groups store their topics' partition counts, so that they read newer
-partitions from offset 0 (rule G10).
-"""
-CLOCKS_LEVEL: Final = 8
-"""The feature level from which brokers compare clocks, and one with a wrong clock stops leading (rule 45)."""
-LEAVING_LEVEL: Final = 8
-"""The feature level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
-OWN_RIGHTS_LEVEL: Final = 8
-"""The level from which a principal that leaves a tenant loses its rules and roles, and scheduled messages
-store who has scheduled them."""
-REPLICA_FETCH_LEVEL: Final = 8
-"""A broker that supports this level serves batches to damaged replicas, whatever the level of its cluster."""
-DELEGATION_LEVEL: Final = 9
-"""The feature level from which coordinators store what delegated transactions contain (rule 26)."""
-WITHDRAWALS_LEVEL: Final = 8
-"""The feature level from which the metadata remember that access was withdrawn, which a restore must not
-undo.
-"""
-LONG_NOTES_LEVEL: Final = 9
-"""The feature level from which notes beside offsets may have over 256 characters: the snapshots of older
-brokers could not hold them.
-"""
-KEY_HASH_LEVEL: Final = 9
-"""The feature level from which topics choose the hash of their keys, and can have notes."""
-KEYS_LEVEL: Final = 10
-"""The feature level from which topics can have a key index, whose reads need leadership confirmations (rule
-49).
-"""
-SINGLE_MESSAGES_LEVEL: Final = 10
-"""The feature level from which single messages can be found, cancelled and parked (rules Q14 to Q16)."""
-HOLDERS_LEVEL: Final = 11
-"""The feature level from which queues store their workers (rule Q3), and brokers check growth (rule Q7)."""
-DEFERRED_LEVEL: Final = 11
-"""The feature level from which the state of a queue can have deferred messages (rule Q17)."""
-PATTERNS_LEVEL: Final = 11
-"""The feature level from which a group remembers its patterns (rule G10)."""
-KEPT_ELR_LEVEL: Final = 10
-"""The feature level from which the start of a reassignment keeps the ELR (rule 13)."""
-COMPARISON_LEVEL: Final = 11
-"""The feature level from which logs are compared after an unclean stop (rule 50), a member of the ELR can
-relieve a leader (rule 51), and a change of `min_insync` keeps the ELR (rule 13)."""
-GIVING_UP_LEVEL: Final = 11
-"""The feature level from which damaged batches can be given up: older coordinators would not notice (rule
-52).
-"""
-IDEMPOTENCY_LEVEL: Final = 11
-"""The feature level from which topics have `idempotency_keys_max`."""
-OWNERS_LEVEL: Final = 11
-"""The feature level from which `CreateTopic` may have `owner_id`."""
-PROPOSERS_LEVEL: Final = 11
-"""The feature level from which the number of remembered proposers follows that of the brokers (rule 12)."""
-BALANCING_LEVEL: Final = 11
-"""The feature level from which the controller can balance the cluster (rule 55)."""
-VIEW_LEVEL: Final = 11
-"""The feature level from which rules can allow `view`."""
-LOSSES_LEVEL: Final = 12
-"""The feature level from which leaders and the coordinators of queues tell each other about lost records."""
-LEADERSHIP_LEVEL: Final = 13
-"""The feature level from which coordinators store their leader epoch with the numbers they give out."""
-POWER_LOSS_LEVEL: Final = 14
-"""The feature level from which partitions have an `unverified_epoch`, and delegated transactions store leader
-epochs.
-"""
-WAITS_LEVEL: Final = 18
-"""The feature level from which a wait is stored with its start, so that a clock that was ahead does not
-prolong it (rule S5).
-"""
-SAVED_WAITS_LEVEL: Final = 19
-"""The feature level from which the state of a queue is read with the time at which its latest wait began
-(rule S5).
-"""
-DEBEZIUM_LEVEL: Final = 20
-"""The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
-ROWS_LEVEL: Final = 24
-"""The feature level from which one replication message carries many partitions (rule 38)."""
-LOG_CHANGES_LEVEL: Final = 25
-"""The feature level from which a heartbeat carries only the log reports that have changed (rule 50)."""
-MEMBER_HOSTS_LEVEL: Final = 24
-"""The feature level from which a consumer group stores the host and process id of each member."""
-GROUP_NAMES_LEVEL: Final = 9
-"""The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
-its members.
-"""
-DEVICES_LEVEL: Final = 9
-"""The feature level from which rules can name MQTT topics, gateways can check logins, and there is room for
-a credential for each of 10,000 devices.
-"""
-OTHER_KEYS_LEVEL: Final = 9
-"""The feature level from which `SetUser` may have `other_keys`."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

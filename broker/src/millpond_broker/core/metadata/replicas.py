@@ -21,10 +21,8 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from millpond.wire.feature_levels import CLOCKS_LEVEL, COMPARISON_LEVEL, KEPT_ELR_LEVEL
 from millpond_broker.core.metadata.commands import (
-    CLOCKS_LEVEL,
-    COMPARISON_LEVEL,
-    KEPT_ELR_LEVEL,
     AlterPartitions,
     Election,
     ElectionKind,

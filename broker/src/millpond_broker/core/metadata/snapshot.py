@@ -18,8 +18,9 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from millpond.wire.errors import ErrorCode
+from millpond.wire.feature_levels import REPLICATION_LEVEL
 from millpond_broker.core.metadata import access
-from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
+from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.core.metadata.image import (
     PRIMARY,
     Balancing,

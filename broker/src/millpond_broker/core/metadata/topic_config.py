@@ -18,9 +18,7 @@ from typing import Any, Final, Literal
 
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.origins import NOTE_LENGTH_MAX, NOTES_MAX
-from millpond.wire.partitioner import KEY_HASHES
-from millpond_broker.core.metadata.commands import (
+from millpond.wire.feature_levels import (
     COMPACTION_GUARDS_LEVEL,
     FEATURE_LEVEL,
     IDEMPOTENCY_LEVEL,
@@ -31,6 +29,8 @@ from millpond_broker.core.metadata.commands import (
     SCHEMAS_LEVEL,
     TOPIC_SETTINGS_LEVEL,
 )
+from millpond.wire.origins import NOTE_LENGTH_MAX, NOTES_MAX
+from millpond.wire.partitioner import KEY_HASHES
 
 _DAY_MS: Final = 24 * 3600 * 1000
 NOTE: Final = "note."

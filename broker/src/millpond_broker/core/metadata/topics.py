@@ -20,13 +20,15 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.names import check_topic_name
-from millpond_broker.core.metadata.commands import (
+from millpond.wire.feature_levels import (
     COMPACTION_GUARDS_LEVEL,
     COMPARISON_LEVEL,
     DEBEZIUM_LEVEL,
-    ID_BYTES,
     REPLICATION_LEVEL,
+)
+from millpond.wire.names import check_topic_name
+from millpond_broker.core.metadata.commands import (
+    ID_BYTES,
     AddPartitions,
     Assignment,
     ChangePartitions,

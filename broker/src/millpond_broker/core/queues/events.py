@@ -12,15 +12,15 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import (
+from millpond.wire.feature_levels import (
     DEFERRED_LEVEL,
     HOLDERS_LEVEL,
     RECEIPTS_LEVEL,
     SINGLE_MESSAGES_LEVEL,
+    TIME_LIMIT_LEVEL,
     WAITS_LEVEL,
 )
-from millpond_broker.core.queues.settings import TIME_LIMIT_LEVEL
+from millpond_broker.core.coordination import Event, EventCodec
 
 
 class ProgressLoaded(NamedTuple):

@@ -21,9 +21,9 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
+from millpond.wire.feature_levels import SAVED_WAITS_LEVEL, WAITS_LEVEL
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
-from millpond_broker.core.metadata.commands import SAVED_WAITS_LEVEL, WAITS_LEVEL
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.deferred.store import Piece
 from millpond_broker.core.queues.holders import ANYBODY, HoldersChange

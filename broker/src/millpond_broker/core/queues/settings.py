@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.fair import FAIR_LEVEL, is_fair_option
-from millpond.wire.filters import FILTER_LEVEL, parse_filter
+from millpond.wire.fair import is_fair_option
+from millpond.wire.feature_levels import FAIR_LEVEL, FILTER_LEVEL, TIME_LIMIT_LEVEL
+from millpond.wire.filters import parse_filter
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
 if TYPE_CHECKING:  # the metadata contain these settings
@@ -43,8 +44,6 @@ WEBHOOK_CHARACTERS_MAX: Final = 2000
 PATTERN_CHARACTERS_MAX: Final = 255
 SECRET_BYTES_MIN: Final = 24
 SECRET_BYTES_MAX: Final = 64
-TIME_LIMIT_LEVEL: Final = 11
-"""The feature level from which queues have `give_up_after`, and store when a message was first delivered."""
 
 
 @dataclass(frozen=True, slots=True)

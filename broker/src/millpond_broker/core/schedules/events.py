@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from millpond.wire.feature_levels import GIVING_UP_LEVEL, STAGED_SCHEDULES_LEVEL
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL, STAGED_SCHEDULES_LEVEL
 from millpond_broker.core.schedules.messages import MESSAGE
 
 

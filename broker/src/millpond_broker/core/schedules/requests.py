@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.cron import next_run
 from millpond.wire.errors import InvalidRequest, RecordTooLarge
+from millpond.wire.feature_levels import INTERVALS_LEVEL
 from millpond.wire.needs import Need
 from millpond.wire.schedules import (
     AHEAD_MS_MAX,
@@ -17,7 +18,6 @@ from millpond.wire.schedules import (
     made_id,
 )
 from millpond_broker.core.access.changes import SUBJECT_CHARACTERS_MAX
-from millpond_broker.core.metadata.commands import INTERVALS_LEVEL
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.schedules.messages import NORMAL, RUN_TTL, Message
 from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS

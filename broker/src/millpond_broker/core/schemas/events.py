@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from millpond.wire.feature_levels import LEADERSHIP_LEVEL, SCHEMAS_LEVEL
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, SCHEMAS_LEVEL
 
 
 class SchemaAdded(NamedTuple):

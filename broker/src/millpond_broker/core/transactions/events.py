@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from millpond.wire.feature_levels import DELEGATION_LEVEL, LEADERSHIP_LEVEL, POWER_LOSS_LEVEL
 from millpond_broker.core.coordination import Event, EventCodec
-from millpond_broker.core.metadata.commands import DELEGATION_LEVEL, LEADERSHIP_LEVEL, POWER_LOSS_LEVEL
 
 
 class Taken(NamedTuple):

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from millpond.errors import InvalidConfig
 from millpond.gateways import ORIGIN_NOTE
+from millpond.wire.feature_levels import NOTES_LEVEL
 
 UNLIMITED: Final = (1 << 63) - 1
 """Kafka's value for "no limit", where the cluster has -1."""
@@ -38,8 +39,6 @@ OWN: Final = "millpond."
 NOTE: Final = "note."
 WRITTEN: Final = NOTE + "kafka."
 """The prefix of the notes that hold settings as a client has written them."""
-NOTES_LEVEL: Final = 9
-"""The feature level from which topics have notes, and choose the hash of their keys."""
 KEY_HASH: Final = "murmur2"
 """The hash of topics that Kafka's clients create."""
 NOT_RESET: Final = frozenset({"flush", "has_grown", "key_hash"})

@@ -18,6 +18,7 @@ import msgspec
 from millpond.admin.queues import QueueListing
 from millpond.errors import Forbidden, InvalidConfig, MillpondError, UnknownTopic
 from millpond.gateways import QUEUE_SETTINGS, view_of
+from millpond.wire.feature_levels import TIME_LIMIT_LEVEL
 from millpond_gateway.mqtt.queues.catalog import RETRY_SECONDS, Catalog
 from millpond_gateway.mqtt.queues.names import (
     DEFAULT_GROUP,
@@ -31,7 +32,6 @@ from millpond_gateway.mqtt.queues.settings import (
     DEFAULTS,
     HIDDEN,
     SET_BY,
-    TIME_LIMIT_LEVEL,
     Settings,
     parse_changes,
     touched_by,

@@ -24,8 +24,6 @@ RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 TTL_SECONDS: Final = 168 * 3600.0
 SECONDS_MAX: Final = 366 * 86_400.0
 TIME_LIMIT_SECONDS_MIN: Final = 0.001
-TIME_LIMIT_LEVEL: Final = 11
-"""The feature level from which queues have `give_up_after`."""
 HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})

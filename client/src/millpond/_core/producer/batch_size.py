@@ -11,6 +11,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from millpond.wire.feature_levels import FAIR_BROKERS_LEVEL
+
 BATCH_BYTES_MIN: Final = 256 << 10
 BATCH_BYTES_MAX: Final = 768 << 10
 """Larger batches are no faster, and this stays below the default limits of Kafka's clients, about 1 MB."""
@@ -20,8 +22,6 @@ AVERAGE_SECONDS: Final = 0.1
 """The time constant of the throughput's moving average."""
 BUFFERED_BATCHES_MIN: Final = 16
 """Batches grow only while this many fit into the buffer."""
-FAIR_BROKERS_LEVEL: Final = 26
-"""Below this feature level, brokers let large batches delay the small writes of other clients (rule 80)."""
 
 
 class BatchSize:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Limit, Message, Verdict
 from millpond.wire.errors import InvalidRequest, LeaseLost
+from millpond.wire.feature_levels import RATES_LEVEL, SLOTS_LEVEL
 from millpond.wire.ranges import OffsetSet, Range
 
 if TYPE_CHECKING:
@@ -28,10 +29,6 @@ if TYPE_CHECKING:
 
 
 _ACK: Final = Verdict.ACK
-SLOTS_LEVEL: Final = 10
-"""The feature level from which brokers grant slots, and park the messages that wait for one (rule Q16)."""
-RATES_LEVEL: Final = 11
-"""The feature level from which brokers know rates by key (rule Q20)."""
 
 
 class Loop(Protocol):

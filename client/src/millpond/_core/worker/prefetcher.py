@@ -22,6 +22,7 @@ from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ready import Now, lease_of
 from millpond._core.worker.tier import HUNGRY_SECONDS, REFILL, Leased, Request, Stream, Tier
+from millpond.wire.feature_levels import BYTES_LEVEL
 from millpond.wire.ranges import ranges_of
 from millpond.wire.turns import STARVATION_SECONDS
 
@@ -51,8 +52,6 @@ wait for, must still arrive. Brokers bound those (rule Q18).
 """
 CREDIT_BYTES: Final = 12 << 20
 """The credit in bytes of all streams together, in equal parts. One stream gets at most READY_BYTES_MAX."""
-BYTES_LEVEL: Final = 11
-"""The feature level from which all brokers keep to a credit in bytes."""
 
 DEFAULT_WEIGHTS: Final = {"normal": 1.0}
 

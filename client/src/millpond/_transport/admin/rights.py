@@ -15,13 +15,12 @@ from millpond._transport.admin.metadata import wait_for_all_brokers
 from millpond._transport.connection import Connection
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.feature_levels import VIEW_LEVEL
 
 RIGHTS: Final = pb.DESCRIPTOR.services_by_name["RightsService"]
 
 BROKER_SECONDS: Final = 3.0
 """How long one broker may take to describe quotas."""
-VIEW_LEVEL: Final = 11
-"""The feature level from which brokers know the right `view`."""
 
 
 class Rule(NamedTuple):

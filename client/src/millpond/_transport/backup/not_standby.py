@@ -8,7 +8,7 @@ from __future__ import annotations
 from millpond._transport.connection import Connection
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.standby import ROLES_LEVEL
+from millpond.wire.feature_levels import ROLES_LEVEL
 
 
 async def check_not_standby(connection: Connection) -> None:

@@ -23,8 +23,8 @@ from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
-from millpond.wire.credentials import CLIENT_ID_LEVEL, ISSUERS_LEVEL
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
+from millpond.wire.feature_levels import CLIENT_ID_LEVEL, ISSUERS_LEVEL
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import MadeId, partition_of
 

@@ -43,7 +43,7 @@ from millpond.wire.errors import (
     MillpondError,
     Unauthenticated,
 )
-from millpond.wire.fair import FAIR_LEVEL
+from millpond.wire.feature_levels import FAIR_LEVEL
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 

@@ -62,7 +62,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.jobs import LARGE_VALUES_LEVEL, OUTPUT_LEVEL, STEPS_LEVEL
+from millpond.wire.feature_levels import LARGE_VALUES_LEVEL, OUTPUT_LEVEL, PARKED_LEVEL, STEPS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
@@ -73,8 +73,6 @@ T = TypeVar("T")
 STATE_CONFIG: Final = {"cleanup_policy": "compact", "key_index": "true"}
 PAGE_MESSAGES: Final = 500
 """How many messages of each partition a page of a queue has."""
-PARKED_LEVEL: Final = 11
-"""The feature level from which brokers say that a message waits at its limit."""
 BEHIND_SECONDS: Final = 0.01
 """The pause before a command is repeated whose owner has not heard of a new topic."""
 LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)

@@ -6,13 +6,14 @@ from random import Random
 
 import pytest
 
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.cluster.balancer import IDLE_PASS_MS, SETTLE_MS, Balancer
 from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.room import LogSize, Room
 from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import BrokerState
 from millpond_broker.core.metadata.balancing import running_copies
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, SetBalancing
+from millpond_broker.core.metadata.commands import SetBalancing
 from millpond_broker.core.metadata.image import MOVES_AT_ONCE, frozen
 from tests.support.builders.metadata import cluster, topic
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from millpond.wire.feature_levels import CLOCKS_LEVEL
 from millpond_broker.core.cluster.clocks import (
     FLOOR_STEP_MS,
     JUMP_HOLD_MS,
@@ -13,7 +14,6 @@ from millpond_broker.core.cluster.clocks import (
     cluster_time,
 )
 from millpond_broker.core.cluster.sessions import BrokerSession, time_to_store
-from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.snapshot import from_snapshot, to_snapshot
 

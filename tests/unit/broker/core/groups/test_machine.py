@@ -16,6 +16,7 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from millpond.wire.feature_levels import GROUP_NAMES_LEVEL, LONG_NOTES_LEVEL
 from millpond_broker.core.groups import machine as limits
 from millpond_broker.core.groups.events import CODEC, Assigned, Released, Revoked
 from millpond_broker.core.groups.requests import (
@@ -35,7 +36,6 @@ from millpond_broker.core.groups.requests import (
     ResetPositions,
 )
 from millpond_broker.core.groups.state import Position
-from millpond_broker.core.metadata.commands import GROUP_NAMES_LEVEL, LONG_NOTES_LEVEL
 from tests.support.fakes.group_host import Host, remade, topics
 
 DAY_MS = 24 * 3600 * 1000

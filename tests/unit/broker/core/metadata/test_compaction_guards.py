@@ -7,11 +7,10 @@ from dataclasses import replace
 import pytest
 
 from millpond.wire.companions import companion_id
+from millpond.wire.feature_levels import COMPACTION_GUARDS_LEVEL, KEY_HASH_LEVEL
 from millpond_broker.core.cluster.companions import new_companion
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
-    COMPACTION_GUARDS_LEVEL,
-    KEY_HASH_LEVEL,
     AddPartitions,
     BrokerStart,
     Command,

@@ -5,14 +5,9 @@ from dataclasses import replace
 import pytest
 
 from millpond.wire.errors import InvalidRequest, UnsupportedFormat
+from millpond.wire.feature_levels import LEAVING_LEVEL
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
-from millpond_broker.core.metadata.commands import (
-    LEAVING_LEVEL,
-    BrokerStart,
-    ForgetBroker,
-    RaiseFeatureLevel,
-    SetLeaving,
-)
+from millpond_broker.core.metadata.commands import BrokerStart, ForgetBroker, RaiseFeatureLevel, SetLeaving
 from millpond_broker.serving.admin_replicas import Replicas
 from tests.support.builders.metadata import disk_of, registration, topic
 from tests.support.builders.replicas import replicated

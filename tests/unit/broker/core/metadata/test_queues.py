@@ -9,13 +9,9 @@ import pytest
 
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import ErrorCode, InvalidConfig
+from millpond.wire.feature_levels import QUEUE_SETTINGS_LEVEL
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
-from millpond_broker.core.metadata.commands import (
-    QUEUE_SETTINGS_LEVEL,
-    DeleteQueue,
-    SetQueue,
-    SetQueueDefaults,
-)
+from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.queues import set_queue
 from millpond_broker.core.queues.settings import (

@@ -2,7 +2,8 @@
 
 import pytest
 
-from millpond._core.producer.batch_size import BATCH_BYTES_MAX, BATCH_BYTES_MIN, FAIR_BROKERS_LEVEL, BatchSize
+from millpond._core.producer.batch_size import BATCH_BYTES_MAX, BATCH_BYTES_MIN, BatchSize
+from millpond.wire.feature_levels import FAIR_BROKERS_LEVEL
 
 
 def size_after(*rates, fixed=None, buffer_bytes=32 << 20, level=FAIR_BROKERS_LEVEL):
