@@ -438,6 +438,8 @@ constraints: .tools/uv/.installed ## pin new dependencies in constraints.txt; UP
 	$(UV) pip compile pyproject.toml --all-extras --universal --python .tools/uv/bin/python --python-version 3.11 --no-annotate \
 		--custom-compile-command 'make constraints' --output-file constraints.txt $(if $(UPGRADE),--upgrade)
 
+generate: proto go-proto docs ## run every generator: the Python and Go stubs, the reference, and copied docstrings
+
 proto: $(PROTO_VENV)/.installed ## regenerate the protobuf stubs (deterministic)
 	cd proto && for stubs in $(STUBS); do root=../$${stubs%%/src/*}/src; \
 		../$(PROTO_VENV)/bin/python -m grpc_tools.protoc --proto_path=. --python_out=$$root --pyi_out=$$root \

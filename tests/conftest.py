@@ -21,6 +21,9 @@ from tests.support.marks import kinds_of, may_select
 from tests.support.moved_clocks import MovedClocks
 from tests.support.seeds import IS_SEARCH
 
+# pytest explains failed assertions only in test files, unless it is told about their helper modules.
+pytest.register_assert_rewrite("tests.unit", "tests.integration", "tests.property", "tests.contract")
+
 # As `millpond._runtime` has it; tests import grpc by themselves, some before it. See there.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")

@@ -3,13 +3,13 @@
 import re
 from pathlib import Path
 
-from millpond.wire import feature_levels
 from millpond._core.backup import snapshot as snapshot_of_backup
 from millpond._core.mirror import head
 from millpond._local.up import cluster_file
+from millpond.wire import feature_levels
 from millpond.wire.header import MAGIC_COLUMNS
 from millpond_broker.core import coordination
-from millpond_broker.core.metadata import commands, snapshot
+from millpond_broker.core.metadata import snapshot
 from millpond_broker.core.schedules import messages
 from millpond_broker.metadata import command_codec, raft_log
 from millpond_broker.rpc.peers import handshake

@@ -16,8 +16,9 @@ import contextvars
 import gc
 import heapq
 import itertools
+import traceback
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -259,9 +260,10 @@ class SimLoop(asyncio.BaseEventLoop):
         finally:
             asyncio._set_running_loop(None)
         if not self.run(self._now + seconds, task.done):
+            stacks = stacks_of(asyncio.all_tasks(self))
             task.cancel()
             self.run(self._now + seconds, task.done)
-            raise TimeoutError(f"{task.get_name()} takes longer than {seconds} s")
+            raise TimeoutError(f"{task.get_name()} takes longer than {seconds} s\n{stacks}")
         result: T = task.result()
         return result
 
@@ -298,7 +300,10 @@ class SimLoop(asyncio.BaseEventLoop):
                 gc.collect()  # a forgotten task that failed says so when it goes: later, on Python 3.12
             if self._failures:
                 raise Failed("; ".join(self._failures)) from self._first_error
-            raise Idle(f"nothing is due at {self._now:.3f}; waiting: {', '.join(waiting) or 'nobody'}")
+            stacks = stacks_of(asyncio.all_tasks(self))
+            raise Idle(
+                f"nothing is due at {self._now:.3f}; waiting: {', '.join(waiting) or 'nobody'}\n{stacks}"
+            )
         if timers[0][0] > until:
             self._now = max(self._now, until)
             return False
@@ -353,6 +358,19 @@ class SimLoop(asyncio.BaseEventLoop):
             return self.waiting()
         finally:
             asyncio._set_running_loop(None)
+
+
+def stacks_of(tasks: Iterable[asyncio.Task[Any]]) -> str:
+    """Return where each task waits, down to its innermost coroutine. `Task.print_stack` shows one frame."""
+    described = []
+    for task in sorted(tasks, key=asyncio.Task.get_name):
+        frames = []
+        awaited: Any = task.get_coro()
+        while (frame := getattr(awaited, "cr_frame", None)) is not None:
+            frames.append((frame, frame.f_lineno))
+            awaited = awaited.cr_await
+        described += [f"{task.get_name()} waits at:\n", *traceback.StackSummary.extract(frames).format()]
+    return "".join(described)
 
 
 @contextmanager

@@ -8,9 +8,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Final, TypeVar
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar
 
 from millpond_broker.storage.files import File, FileSystem, Lock
+from millpond_broker.system import DiskThread
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.sim.loop import Owner, SimLoop
 
@@ -136,6 +138,43 @@ class SimBlocking:
 
     def close(self) -> None:
         """As of a thread."""
+
+
+class SimDiskThread(SimBlocking, DiskThread):
+    """As a real broker's threads for syncs: the event loop waits for a quick one, and handles its result
+    before `start` returns. `on_wait` is called each time.
+    """
+
+    on_wait: Callable[[], None]
+
+    def start(
+        self, call: Callable[[], object], then: Callable[[Any], None], block_seconds: float = 0.0
+    ) -> Any:
+        takes = self._random.uniform(self._speed.least, self._speed.most) + self._speed.stall
+        began = max(self._loop.time(), self._free_at[0])
+        ends_at = began + takes
+        heapq.heapreplace(self._free_at, ends_at)
+        made = SimpleNamespace(result=None, error=None)
+        if ends_at <= self._loop.time() + block_seconds:
+            self._make(call, made)
+            self._loop.block(self._owner, ends_at - self._loop.time())
+            self.on_wait()
+            then(made)
+        else:
+            context = self._owner.context
+            self._loop.call_at(began + takes * self._random.random(), self._make, call, made, context=context)
+            self._loop.call_at(ends_at, then, made, context=context)
+        return made
+
+    def _make(self, call: Callable[[], object], made: SimpleNamespace) -> None:
+        self._owner.is_in_thread = True
+        try:
+            if self._owner.is_dead:
+                raise SimulatedCrash
+            made.result = call()
+        except BaseException as error:  # whatever it was is for the caller to have
+            made.error = error
+        self._owner.is_in_thread = False
 
 
 class SimClock:

@@ -31,7 +31,7 @@ from millpond_broker.storage.space import WatchedFiles
 from tests.sim.cluster.calls import CALL, Seen, client_address_of, methods_of, serve_calls, unseen
 from tests.sim.cluster.metadata_log import SimMetadataLog
 from tests.sim.cluster.peers import SimPeerStreams, address_of
-from tests.sim.cluster.ports import DiskSpeed, ProcessFiles, SimBlocking, SimClock
+from tests.sim.cluster.ports import DiskSpeed, ProcessFiles, SimBlocking, SimClock, SimDiskThread
 from tests.sim.cluster.serving import serve_clients
 from tests.sim.disk import SimFiles
 from tests.sim.loop import OWNER, Owner
@@ -49,6 +49,8 @@ EVICTS_FROM: Final = 1000
 """From this seed on, another run of COLD_EVERY empties page caches. Scenarios and planted bugs lie below."""
 HOLDS_EVERY: Final = 3
 """From EVICTS_FROM on, one run of this many has the previous feature level until broker 1 restarts."""
+WAITS_FOR_SYNCS_FROM: Final = 7_000_000
+"""From this seed on, event loops wait for quick syncs, as they do in a real broker."""
 FEW_DESCRIPTORS_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
@@ -181,10 +183,14 @@ class BrokerHost:
         if self._holds_level():
             config = replace(config, feature_level_hold=FEATURE_LEVEL - 1)
             world.on_round.append(partial(world.check_held, owner))
+        syncs = SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS)
+        if world.seed >= WAITS_FOR_SYNCS_FROM:
+            syncs = SimDiskThread(loop, owner, random, self.speed, threads=SYNC_THREADS)
+            syncs.on_wait = partial(world.count, "waited for a sync")
         broker = self.broker = _assemble(
             config,
             _ShortOfDescriptors(files) if world.seed % FEW_DESCRIPTORS_EVERY == 1 else files,
-            syncs=SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS),
+            syncs=syncs,
             disk=disk,
             logs=SimBlocking(loop, owner, random, self.speed, threads=LOGS_AT_ONCE),
             clock=self.clock,

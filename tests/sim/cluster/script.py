@@ -14,6 +14,7 @@ from millpond_broker.core.metadata.image import PartitionImage
 from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import World, running
+from tests.sim.loop import stacks_of
 
 SECONDS_MAX = 10_000.0
 """In virtual time."""
@@ -38,8 +39,10 @@ def play(
         for host in world.hosts.values():
             host.start()
         assert world.run(30, lambda: world.is_whole() and world.image.feature_level == FEATURE_LEVEL)
-        SdkProcess(world, 100, "story").run(told)
-        assert world.run(SECONDS_MAX, lambda: bool(ended)), "the scenario does not end"
+        process = SdkProcess(world, 100, "story")
+        process.run(told)
+        has_ended = world.run(SECONDS_MAX, lambda: bool(ended))
+        assert has_ended, f"the scenario does not end\n{stacks_of(process.owner.tasks())}"
         if ended[0] is not None:
             ended[0].add_note("\n".join(world.told()[-20:]))
             raise ended[0]

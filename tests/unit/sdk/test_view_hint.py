@@ -2,20 +2,18 @@
 
 import pytest
 
-from millpond.wire import feature_levels
 from millpond._transport.admin.rights import explaining_view
 from millpond.errors import InvalidRequest
 from millpond.wire.feature_levels import VIEW_LEVEL
 from millpond_broker.core.access.changes import parse_rule
-from millpond_broker.core.metadata import commands
 
 
 @pytest.mark.parametrize(
     ("level", "operation", "kind", "told"),
     [
-        (feature_levels.VIEW_LEVEL - 1, "view", "topic", "once all brokers have been upgraded"),
-        (feature_levels.VIEW_LEVEL - 1, "look", "topic", "no rule can allow 'look'"),
-        (feature_levels.VIEW_LEVEL, "view", "table", "no rules for a 'table'"),
+        (VIEW_LEVEL - 1, "view", "topic", "once all brokers have been upgraded"),
+        (VIEW_LEVEL - 1, "look", "topic", "no rule can allow 'look'"),
+        (VIEW_LEVEL, "view", "table", "no rules for a 'table'"),
     ],
 )
 def test_only_that_refusal_hints_at_upgrading(level, operation, kind, told):

@@ -83,8 +83,9 @@ def test_an_idle_simulated_loop_names_the_waiting_tasks(loop: SimLoop) -> None:
         await asyncio.Event().wait()
 
     loop.create_task(stuck(), name="the one that is stuck")
-    with pytest.raises(Idle, match="the one that is stuck"):
+    with pytest.raises(Idle, match="the one that is stuck") as raised:
         loop.run(2000)
+    assert "await asyncio.Event().wait()" in str(raised.value)
 
 
 def test_callbacks_that_make_one_another_ready_for_ever_are_noticed(loop: SimLoop) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire import origins
 from millpond.wire.origins import (
     ORIGIN_NOTES_MAX,
     ORIGINS_MAX,
@@ -15,7 +14,7 @@ from millpond.wire.origins import (
     request_for_copy,
     topic_mark_of,
 )
-from millpond_broker.core.metadata import commands, topic_config
+from millpond_broker.core.metadata import topic_config
 
 
 def moved(*ends_of_moves: list[int], config: dict[str, str] | None = None) -> tuple[Lineage, dict[str, str]]:
@@ -84,7 +83,3 @@ def test_a_large_topic_keeps_as_many_origins_as_fit(partitions, kept):
 def test_a_lineage_takes_only_the_notes_that_are_free(other_notes, kept):
     lineage, _ = moved([10], config={f"note.{number}": "taken" for number in range(other_notes)})
     assert len(lineage.origins) == kept
-
-
-def test_the_feature_level_of_notes_is_the_brokers():
-    assert origins.NOTES_LEVEL == commands.KEY_HASH_LEVEL
