@@ -187,6 +187,7 @@ nav:
       - reference/modules.md
       - reference/glossary.md
       - about/benchmarks.md
+      - about/requirements.md
       - about/licences.md
       - API:
           - reference/api/README.md

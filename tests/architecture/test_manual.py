@@ -46,6 +46,16 @@ def test_every_test_that_a_page_names_is_there() -> None:
     assert [name for path, name in named if f"def {name}(" not in (ROOT / path).read_text()] == []
 
 
+def test_every_requirement_names_tests_that_exist() -> None:
+    table = (ROOT / "docs/about/requirements.md").read_text(encoding="utf-8").partition("\n## ")[0]
+    _heading, _rule, *rows = [line for line in table.splitlines() if line.startswith("|")]
+    assert rows
+    for row in rows:
+        paths = re.findall(r"`([^`]+)`", row.split(" | ")[-1])
+        assert paths, f"no test in {row}"
+        assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
 def test_the_index_lists_every_page() -> None:
     docs = ROOT / "docs"
     listed = {docs / path for path, _ in _LINK.findall((docs / "index.md").read_text(encoding="utf-8"))}
