@@ -18,7 +18,6 @@ from bench.compare.settings import (
     BACKFILL_SETTING,
     KEYED_SETTINGS,
     ORDINARY_DISK,
-    SYNC_MS,
     UNKEYED_SETTINGS,
     VARIATIONS,
     WORKS,
@@ -33,15 +32,11 @@ README: Final = Path(__file__).parents[2] / "README.md"
 COMPARED: Final = Path("compare.json")
 GRPC_ONLY: Final = "gRPC only"
 HEADLINES: Final = (
-    ("keyed records written per second, 12 partitions", "keys-12", 0.0),
-    ("1 kB models written per second: synchronous, keys, headers, lz4", "models-write", 0.0),
-    ("1 kB models read per second", "models-read", 0.0),
-    ("median end-to-end latency at 2,000 keyed records per second", "steady-12", 0.0),
-    ("best case (no keys, one partition): records written per second", "each", 0.0),
-    ("best case: records read per second", "read", 0.0),
-    ("work queue messages per second, one worker", "jobs", 0.0),
-    ("median latency of a single send", "await", 0.0),
-    ("the same with 2 ms syncs (simulated cloud disk)", "await", SYNC_MS),
+    ("bulk writes, 100 bytes", "columns"),
+    ("keyed writes, 100 bytes", "keys-12"),
+    ("reads, 100 bytes", "read"),
+    ("single send, 100 bytes; median, p99", "await"),
+    ("end-to-end at 2,000/s, 1 kB; median, p99", "steady-12"),
 )
 KEYED_COLUMNS: Final = {
     OURS: OURS,
@@ -167,18 +162,15 @@ def target_table(found: Sequence[Measured]) -> Iterator[str]:
         yield _row(each["asked"], each["measured"], "yes" if each["is_met"] else "**no**", each["how"])
 
 
-def headlines(results: Results) -> Iterator[str]:
-    """Yield the lines of the README's table."""
-    yield _head("", *CLUSTERS.values(), "three brokers, gRPC only")
-    for title, work, sync_ms in HEADLINES:
-        found: list[Measured | None] = [
-            _ours(results, Setting(nodes, sync_ms=sync_ms), work) for nodes in CLUSTERS
-        ]
-        found.append(results.get((str(Setting(3, sync_ms=sync_ms)), work, GRPC_ONLY)))
-        unit = " ms" if WORKS[work].is_latency else ""
-        yield _row(
-            title, *("" if each is None else two_digits(median(each["rounds"])) + unit for each in found)
-        )
+def headlines(results: Results, machine: Mapping[str, Any], all_targets: Sequence[Measured]) -> Iterator[str]:
+    """Yield the lines of the README's table, its machine, and the missed targets."""
+    yield _head("", *CLUSTERS.values())
+    for title, work in HEADLINES:
+        yield _row(title, *(_figure(_ours(results, Setting(nodes), work)) for nodes in CLUSTERS))
+    missed = dict.fromkeys(each["asked"] for each in all_targets if not each["is_met"])
+    yield ""
+    yield f"Brokers and clients shared {machine['cores']} virtual cores ({machine['model']})."
+    yield f"Missed [targets](docs/about/benchmarks.md#targets): {'; '.join(missed) or 'none'}."
 
 
 def filled(page: str, name: str, lines: Iterator[str]) -> str:
@@ -211,8 +203,9 @@ def main() -> None:
     page = filled(page, "keyed", keyed(results))
     page = filled(page, "backfill", backfill(results))
     page = filled(page, "compared", compared(results))
-    page = filled(page, "targets", target_table([*map(asdict, derived_targets(results)), *reached]))
-    readme = filled(README.read_text(), "figures", headlines(results))
+    all_targets = [*map(asdict, derived_targets(results)), *reached]
+    page = filled(page, "targets", target_table(all_targets))
+    readme = filled(README.read_text(), "figures", headlines(results, report["machine"], all_targets))
     PAGE.write_text(page)
     README.write_text(readme)
 

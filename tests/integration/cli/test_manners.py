@@ -279,3 +279,17 @@ def test_a_misspelt_name_gets_the_right_one_suggested(cli: Cli) -> None:
         assert f"did you mean {topic!r}?" in cli.refusal(*words, stdin=b"x")
     assert f"did you mean 'billing-{topic}'?" in cli.refusal("group", "describe", f"biling-{topic}")
     assert "create it with" in cli.refusal("consume", "nothing-like-it")
+
+
+def test_a_terminal_gets_only_the_changed_settings_of_a_topic(cli: Cli) -> None:
+    topic = cli.topic(retention_ms=60_000)
+    assert "segment_ms=" in cli.text("topic", "describe", topic)
+    for options, has_defaults in ((), False), (("--all",), True):
+        with (
+            terminal() as (person, process),
+            cli.start("topic", "describe", topic, *options, stdout=process) as command,
+        ):
+            shown = read_until(person, b"PARTITION")
+            assert command.wait(DEADLINE_SECONDS) == 0
+        assert b"retention_ms=60000" in shown
+        assert (b"segment_ms=" in shown) == has_defaults

@@ -19,7 +19,7 @@ def test_a_failure_reaches_the_log_the_metrics_and_hooks_that_use_the_orm(databa
         block_until(lambda: notes().count(f"{result.id} TypeError True") == 2)
         of_hooks = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'INSERT%TypeError True%'"
         block_until(lambda: not database.query(of_hooks))
-        block_until(lambda: re.search(rf"job {result.id} of \S+ has failed for good", log()))
+        block_until(lambda: re.search(rf"job {result.id} of \S+ failed permanently", log()))
         (address,) = re.findall(r"answering at (\S+)", log())
         with urllib.request.urlopen(f"{address}metrics", timeout=WAIT_SECONDS) as answer:
             text = answer.read().decode()

@@ -68,11 +68,13 @@ def test_a_reader_runs_the_programs_of_the_readme_twice_and_then_follows_the_qui
         for block in (tasks, worker, caller, log, caller):
             run(cluster, tmp_path, workers, block)
 
+        cluster.kill(1)
         language, code, _ = log
         first, second = run(cluster, tmp_path, workers, (language, code, None)).splitlines()
         assert f"`{first}`" in text
         assert f"`{second}`" in text
 
+        cluster.restart(1)
         follow_quickstart(cluster, tmp_path)
 
 

@@ -82,7 +82,7 @@ def test_the_readme_the_tables_and_the_targets_show_the_same_results(run):
     run[str(Setting(3)), "steady-12", "millpond"]["p99_ms"] = 77
     run[str(Setting(1)), "steady-12", "millpond"]["p99_ms"] = 7.7
     publish(run)
-    assert [row[1:3] for row in rows_with(page.README, "780,000")] == [["1.0", "780,000"]]
+    assert [row[1:3] for row in rows_with(page.README, "77 ms")] == [["1.0 ms, 7.7 ms", "1.0 ms, 77 ms |"]]
     assert [row[1:3] for row in rows_with(page.PAGE, "780,000/s")] == [
         ["780,000/s", "1.0/s"],
         ["780,000/s", "yes"],

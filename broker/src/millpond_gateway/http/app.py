@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from difflib import get_close_matches
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -107,6 +108,8 @@ class _SegmentConvertor(_AnyTextConvertor):
 
 register_url_convertor("text", _AnyTextConvertor())
 register_url_convertor("segment", _SegmentConvertor())
+PATH_COMPARED_MAX: Final = 100
+"""How much of an unknown path is compared with the routes, since that takes quadratic time."""
 UNDECODED: Final = ("/v1/groups/", "/v1/apps/")
 """Paths below these prefixes are routed while they are still percent-encoded. A group's name and a job's id
 may contain slashes, which would split the segment once they are decoded.
@@ -274,7 +277,11 @@ async def _no_route_response(request: Request, error: Exception) -> Response:
     """Answer an unknown path or method with our JSON error, in place of Starlette's plain text."""
     assert isinstance(error, HTTPException), "it handles these"
     code = "METHOD_NOT_ALLOWED" if error.status_code == 405 else "UNKNOWN_ROUTE"
-    what = f"{request.method} {request.url.path} is not a route; see /docs"
+    path = request.url.path
+    paths = dict.fromkeys(operation.path for operation in OPERATIONS)
+    nearest = get_close_matches(path[:PATH_COMPARED_MAX], paths, n=1) if error.status_code == 404 else []
+    hint = f"did you mean {nearest[0]}? See /docs" if nearest else "see /docs"
+    what = f"{request.method} {path} is not a route; {hint}"
     answer = error_response(request, Refusal(error.status_code, code, what))
     answer.headers.update(error.headers or {})
     return answer

@@ -32,7 +32,7 @@ from millpond_broker.core.queues.dead_letter_retention import retention_changes
 PARTITIONS: Final = 3
 """The number of partitions of a new topic if the file gives none, as in `millpond topic create`."""
 _RETENTIONS: Final = ("retention_ms", "retention_bytes", "delete_retention_ms", "compaction_lag_ms_min")
-_USUAL: Final = texts_of(TopicConfig(), FEATURE_LEVEL)
+DEFAULT_SETTINGS: Final = texts_of(TopicConfig(), FEATURE_LEVEL)
 
 
 def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
@@ -194,5 +194,5 @@ def _made_up_id(name: str) -> bytes:
 def _show(key: str, text: str | None) -> str:
     if key.startswith(NOTE):
         return "none" if text is None else repr(text)
-    shown = units.show_topic_setting(key, _USUAL[key] if text is None else text)
+    shown = units.show_topic_setting(key, DEFAULT_SETTINGS[key] if text is None else text)
     return "no limit" if shown == -1 else str(shown).lower() if isinstance(shown, bool) else str(shown)

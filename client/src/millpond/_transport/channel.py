@@ -544,6 +544,7 @@ _SHORT_REASONS: Final = (
     ("connection refused", Unreached.REFUSED),
     ("connection reset", "connection reset"),
     ("timed out", _TIMED_OUT),
+    ("tcp handshaker shutdown", "connection timed out"),
     ("errors resolving", "its name cannot be resolved"),
 )
 

@@ -524,7 +524,7 @@ def _check_replica_brokers_running(topics: Mapping[str, TopicView], expected: se
     if absent := sorted(holders - expected):
         raise InvalidRequest(
             reason=f"broker {absent[0]} has replicas and is unavailable: bring it back, or rebalance without"
-            f" it (--without {absent[0]}) if it is gone for good"
+            f" it (--without {absent[0]}) if it is permanently lost"
         )
 
 

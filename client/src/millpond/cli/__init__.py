@@ -52,13 +52,13 @@ class Command(NamedTuple):
 
 SECTIONS: Final[Mapping[str, Mapping[str, Command]]] = {
     "getting started": {
-        "up": Command("run a local cluster in the foreground", "broker"),
-        "tasks": Command("run an app's tasks, show its status, enqueue and inspect jobs"),
-    },
-    "topics and queues": {
         "topic": Command("create, list, describe, alter, trim and delete topics"),
         "produce": Command("send records from standard input or a file"),
         "consume": Command("print records from a topic"),
+        "up": Command("run a local cluster in the foreground", "broker"),
+        "tasks": Command("run an app's tasks, show its status, enqueue and inspect jobs"),
+    },
+    "queues, groups and messages": {
         "work": Command("call a Python function for each message in a topic"),
         "queue": Command("list, describe, change, redrive and purge work queues"),
         "group": Command("list, describe, reset and delete consumer groups"),

@@ -355,7 +355,7 @@ def _stale_status_problem(status: ClusterStatus) -> Problem:
     if voters.are_few:
         do = f"start brokers until {voters.needed} of the {voters.known} voters run; now {voters.here} can be"
         do += " reached. The cluster then recovers by itself, with everything that was acknowledged."
-        do += ' If they are lost for good, see "Most brokers are permanently lost" in the manual'
+        do += ' If they cannot be recovered, see "Most brokers are permanently lost" in the manual'
         do = _unless_slow(do, (each.id for each in status.brokers if each.voter), status)
     else:
         do = f"{voters.here} of {voters.known} voters can be reached; check the network between them (their"
@@ -420,7 +420,9 @@ def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
 
     absent = those(runs=False, is_heard=False)
     may_run = not status.current or any(isinstance(silent[each.id], TimedOut) for each in absent)
-    start = "start them: millpond broker --config FILE. Their logs say why they ended"
+    start = (
+        "start them (docker compose start, or millpond broker --config FILE); their logs say why they stopped"
+    )
     if any(each.address.startswith("unknown.invalid:") for each in absent):
         start = 'start them at new addresses, as in "Move the whole cluster" in the scaling guide'
     yield from problem(
@@ -467,8 +469,8 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         "overloaded",
         (
             "compare the clients: millpond cluster clients{b}. If a broker leads most partitions, spread"
-            " them: millpond cluster rebalance{b}. With high lag below 80% CPU, look for a CPU limit or other"
-            " programs"
+            " them: millpond cluster rebalance{b}. If its CPU use stays at one value below 100%, look for a"
+            " CPU limit"
         ),
     ),
     "losing_ground": (

@@ -17,6 +17,9 @@ ERROR_CHARACTERS_MAX: Final = 60
 CHANNELS_MAX: Final = 10
 """How many channels with unread messages are named."""
 
+_EVENT_TEXTS = {"failed for good": "failed permanently"}
+"""Programs may compare `JobEvent.what`, so only the printed text differs."""
+
 
 def print_jobs(jobs: Sequence[JobInfo]) -> None:
     """Print a table with a row for each job."""
@@ -95,7 +98,7 @@ def print_job(info: JobInfo) -> None:
         _print_children(info)
     print()
     for event in info.timeline:
-        print(f"{time_text(event.at)}  {printable(event.what)}")
+        print(f"{time_text(event.at)}  {printable(_EVENT_TEXTS.get(event.what, event.what))}")
     if info.steps:
         _print_steps(info.steps)
     for error in info.errors:

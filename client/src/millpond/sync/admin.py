@@ -1,6 +1,8 @@
 """The synchronous admin client. Its methods run those of the asyncio admin client in the loop's thread.
 
 `make docs` copies their docstrings here, for editors.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The synchronous client: `millpond.sync.connect` and the `Client` that it returns."""
+"""The synchronous client: `millpond.sync.connect` and the `Client` that it returns.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
+"""
 
 from __future__ import annotations
 

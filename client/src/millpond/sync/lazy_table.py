@@ -2,6 +2,8 @@
 
 A small read or write of bytes may take the fast path (rule N6) in the calling thread. All other calls run the
 asyncio table's methods in the event loop's thread.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 A sending thread adds its record to the asyncio producer's open batch itself, under the producer's lock. The
 event loop's thread sends the batches. A signal handler may raise between any two steps of a send, so the code
 restores the buffer's accounting after such an interrupt.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
 """
 
 from __future__ import annotations

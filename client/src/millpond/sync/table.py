@@ -1,4 +1,7 @@
-"""The synchronous table."""
+"""The synchronous table.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
+"""
 
 from __future__ import annotations
 

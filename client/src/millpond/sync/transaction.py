@@ -1,4 +1,7 @@
-"""The synchronous transaction, which runs the calls of the asyncio transaction in the event loop's thread."""
+"""The synchronous transaction, which runs the calls of the asyncio transaction in the event loop's thread.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The synchronous worker, which runs the asyncio worker's calls in the event loop's thread."""
+"""The synchronous worker, which runs the asyncio worker's calls in the event loop's thread.
+
+`make docs` copies the docstrings of the methods here from the asyncio classes. Edit those.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`app.schedules`: the schedules that a program makes at run time."""
+"""`app.schedules`: the schedules that a program makes at run time.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
+"""
 
 from __future__ import annotations
 

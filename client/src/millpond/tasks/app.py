@@ -4,6 +4,8 @@ An `App` is only a registry until its first use in a process. It then opens a `s
 calls reach the backend. A forked child opens its own session.
 
 Programs make apps. `worker` runs an app's jobs.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """
 
 from __future__ import annotations

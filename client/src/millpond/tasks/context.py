@@ -6,6 +6,8 @@ it into the context variable `running` while the task's function runs.
 A job with steps runs from its first line in each pass, and a call whose name has an outcome returns that at
 once. `_steps` does that work. The calls for functions and children are inherited from `_steps.api.StepCalls`,
 which `using` also returns.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """
 
 from __future__ import annotations

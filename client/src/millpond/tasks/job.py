@@ -2,6 +2,8 @@
 
 Each method wraps a rule from `tasks._rules` in a `Work`, and has the app's session run it. Only `result` can
 also take the fast path (rule N6). `task`, `app`, `deferral` and `context` make the handles.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """
 
 from __future__ import annotations

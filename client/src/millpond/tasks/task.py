@@ -6,6 +6,8 @@ transaction commits.
 
 `App.task` makes each `Task`, and programs call its methods. Workers use its `function`, `signature` and
 `slot_of`, in `handling` and `body`.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The `millpond_tasks` pytest fixture, which keeps jobs in memory and runs them on demand.
 
 Jobs follow the same logic as on a cluster, with a `MemoryPort` as the backend.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """
 
 from __future__ import annotations

@@ -191,7 +191,7 @@ def test_the_help_lists_every_command_and_nothing_that_is_not_there(
             r"^  (\w+)  +", out[out.index("getting started:") : out.index("`millpond COMMAND")], re.M
         )
         assert listed == list(root.list_commands(click.Context(root)))
-        assert listed[:2] == ["up", "tasks"]
+        assert listed[:3] == ["topic", "produce", "consume"]
 
 
 @pytest.mark.parametrize("path", ["millpond", *EVERY])

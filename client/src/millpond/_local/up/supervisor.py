@@ -299,5 +299,5 @@ class Supervisor:
 def describe_exit(status: int | None) -> str:
     """Describe how a process ended."""
     if status is None:
-        return "ended"
-    return f"was ended by signal {-status}" if status < 0 else f"ended with status {status}"
+        return "exited"
+    return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"

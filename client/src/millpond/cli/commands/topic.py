@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -133,8 +134,11 @@ def list_topics(common: CommonOptions, internal: bool) -> None:
 
 @command.command("describe")
 @click.argument("name")
+@click.option(
+    "--all", "shows_all", is_flag=True, help="On a terminal, also show settings with default values."
+)
 @common
-def describe(common: CommonOptions, name: str) -> None:
+def describe(common: CommonOptions, name: str, shows_all: bool) -> None:
     """Show the settings, partitions and readers of the topic NAME.
 
     Shows each partition's leader, replicas, and log start and end offsets. Consumers can read up to the high
@@ -149,7 +153,7 @@ def describe(common: CommonOptions, name: str) -> None:
     async def work(client: Client) -> None:
         await _warn_of_old_view(client)
         topic = await client.admin.describe_topic(name)
-        _print_topic(common, topic)
+        _print_topic(common, topic, hides_defaults=sys.stdout.isatty() and not shows_all)
         is_reachable = all(partition.high_watermark is not None for partition in topic.partitions)
         if is_reachable and not common.as_objects:
             readers.print_readers(name, *await readers.measure(client, queues=True, groups=True))
@@ -166,7 +170,7 @@ async def _warn_of_old_view(client: Client) -> None:
         say(here(f"millpond: {age}; this is the last known state; see: millpond cluster status{{b}}"))
 
 
-def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
+def _print_topic(common: CommonOptions, topic: TopicDescription, *, hides_defaults: bool = False) -> None:
     if common.as_objects:
         common.print_object(_as_json(topic))
         return
@@ -176,7 +180,13 @@ def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
     if throttle := shared_throttle(config):
         config["catch_up_rate"] = "-1"  # the topic has no limit of its own
         print(f"rebalance throttle: {round(throttle / (1 << 20), 4):g} MiB/s")
-    print("config: " + " ".join(f"{key}={value}" for key, value in sorted(config.items())))
+    settings = [f"{key}={value}" for key, value in sorted(config.items())]
+    if hides_defaults:
+        from millpond._definitions.planning_topics import DEFAULT_SETTINGS  # noqa: PLC0415 - slow to load
+
+        defaults = {f"{key}={value}" for key, value in DEFAULT_SETTINGS.items()}
+        settings = [*(each for each in settings if each not in defaults), "(--all shows the defaults)"]
+    print("config: " + " ".join(settings))
     columns = "PARTITION LEADER EPOCH REPLICAS ISR ELR LOG-START HIGH-WATERMARK LOG-END".split()
     print_table(columns, [tuple(partition.as_dict().values()) for partition in topic.partitions])
 

@@ -6,6 +6,8 @@ value or an exception.
 
 A wrong use that no retry could fix, such as a step within a step, does not raise in the body. It ends the
 pass with `Stop("fail")`, so that the body cannot catch it and go on.
+
+`make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """
 
 from __future__ import annotations

@@ -152,7 +152,7 @@ def log_failure(failure: FailedAttempt) -> None:
     exception = failure.exception if is_writable else RemoteFailure(failure.traceback)
     if failure.is_final:
         level = logging.ERROR
-        template = "job %s of %s has failed for good, at attempt %d: %s: %s"
+        template = "job %s of %s failed permanently at attempt %d: %s: %s"
     else:
         level = logging.WARNING
         template = "job %s of %s has failed at attempt %d: %s: %s"

@@ -92,7 +92,7 @@ function Timeline({ job }) {
   // Not the time since the event before, which would be taken for the time that a step took.
   const age = (at) => at > job.enqueued_at && `${duration((at - job.enqueued_at) / 1000)} since it was enqueued`;
   return html`<ol class="timeline" aria-label="Timeline">${events.map(({ at, what }) => html`
-    <li class=${at > now && !job.finished_at ? "planned" : null}>${exactly(at)} <span>${capitalized(what)} <span class="quiet">${age(at)}</span></span></li>`)}
+    <li class=${at > now && !job.finished_at ? "planned" : null}>${exactly(at)} <span>${capitalized(what === "failed for good" ? "failed permanently" : what)} <span class="quiet">${age(at)}</span></span></li>`)}
   </ol>`;
 }
 
