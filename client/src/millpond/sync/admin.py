@@ -582,7 +582,8 @@ class Admin:
     Args:
         topic: The name of an existing topic.
         at: `"beginning"`, `"end"`, or a time, as a `datetime` or in milliseconds since 1970 (UTC). A time
-            after the last record returns the end.
+            after the last record returns the end. A warning is logged if retention may have deleted
+            records after that time.
         partitions: The partition numbers to query. None means all partitions.
         timeout: Seconds to wait. None uses the client's timeout.
 
