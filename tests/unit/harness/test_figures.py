@@ -93,7 +93,7 @@ def test_the_readme_the_tables_and_the_targets_show_the_same_results(run):
 
 def test_an_incomplete_run_changes_no_page(run):
     before = page.PAGE.read_text(), page.README.read_text()
-    del run[str(Setting(3)), "jobs", "millpond"]
+    del run[str(Setting(3)), "read", "millpond"]
     with pytest.raises(SystemExit):
         publish(run)
     assert (page.PAGE.read_text(), page.README.read_text()) == before

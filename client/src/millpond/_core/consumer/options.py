@@ -92,7 +92,7 @@ def checked_stop(stop: Stop | None) -> Stop | None:
 
 def checked_offsets(name: str, offsets: Offsets, subscription: Subscription) -> Offsets:
     """Check offsets by partition, and return a copy. Raises TypeError and ValueError."""
-    checked = {}
+    checked: dict[TopicPartition, int] = {}
     for key, offset in offsets.items():
         match key:
             case (str(topic), Integral() as partition) if subscription.matches(topic):
