@@ -54,7 +54,7 @@ def version_of(root: Path = ROOT) -> str:
         return packaged
     commit = _commit_of_clone(root) or _commit_of_archive(root)
     if commit is None:
-        return f"{_after(last_release_in_changelog(root))}.dev0+unknown"
+        return f"{_after(last_release_in_changelog(root))}.dev0+{_build_of_refs(root / '.git-refs')}"
     return _version_of_commit(commit, root)
 
 
@@ -156,6 +156,15 @@ def _commit_of_archive(root: Path) -> Commit | None:
     if described is None:
         return Commit(commit[1], int(commit[2]), release=None, distance=None)
     return Commit(commit[1], int(commit[2]), release=described[1], distance=int(described[2] or 0))
+
+
+def _build_of_refs(refs: Path) -> str:
+    """Name the commit of HEAD in a copy of git's references, which is all that an image's build has."""
+    head = _read(refs / "HEAD").strip().removeprefix("ref: ")
+    if head.startswith("refs/"):
+        packed = re.search(rf"(?m)^(\w+) {re.escape(head)}$", _read(refs / "packed-refs"))
+        head = _read(refs / head).strip() or (packed[1] if packed else "")
+    return f"g{head[:COMMIT_DIGITS]}" if head else "unknown"
 
 
 def _read(path: Path) -> str:

@@ -1,7 +1,7 @@
 # The broker image. Build tools stay in the build stage. The final stage contains Python and one virtual
 # environment, and runs as a user that can write only to the data volume.
 #
-# The build context excludes .git, so pass the version explicitly. It defaults to 0.1.0.dev0+unknown.
+# The build context lacks git's history, so the default version has only the commit ID. To get the full one:
 #
 #   docker build --tag millpond --build-arg MILLPOND_BUILD_VERSION="$(python3 deploy/version.py)" \
 #       --file deploy/docker/Dockerfile .
@@ -22,6 +22,8 @@ COPY pyproject.toml README.md LICENSE ./
 COPY deploy/hooks.py deploy/version.py deploy/
 COPY client client
 COPY broker broker
+# Only git's references, if there are any. COPY needs one source that exists.
+COPY LICENSE .gi[t] .git-refs/
 ARG MILLPOND_BUILD_VERSION
 RUN python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --no-deps .
 

@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from tests.sim.cluster.mutants import MUTANTS, Mutant
+from tests.sim.cluster.process import WAITS_FOR_SYNCS_FROM
 from tests.support.small_bounds import BULK_TRAFFIC_FROM, LONG_ROUNDS_FROM
 
 SEEDS = 16
@@ -69,6 +70,12 @@ def test_acknowledged_records_survive_faults() -> None:
         line = re.search(rf"^  {re.escape(package)}: (.*)$", ran.stdout, re.MULTILINE)
         assert line is not None, package
         assert name in line[1].split(), f"{module} ran"
+
+
+def test_brokers_that_wait_for_quick_syncs_lose_nothing() -> None:
+    done = told("--seconds", str(SEED_SECONDS), "--first", str(WAITS_FOR_SYNCS_FROM), "--seeds", "4")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"waited for a sync [1-9]", done.stdout)
 
 
 @pytest.mark.parametrize("seed", ["3", "20"])

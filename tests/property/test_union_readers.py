@@ -40,9 +40,12 @@ MAKERS = [
 
 def outcome(reader, data):
     try:
-        return repr(reader.decode(data))  # unlike `==`, this tells 0.10 from 0.1
+        value = reader.decode(data)
     except ValueError:
         return None
+    # With `extra="allow"`, only the reader of one class keeps the tag. Released programs may rely on both.
+    (getattr(value, "model_extra", None) or {}).pop("@type", None)
+    return repr(value)  # unlike `==`, this tells 0.10 from 0.1
 
 
 def test_a_union_reads_what_one_class_reads():

@@ -219,6 +219,7 @@ def test_other_bad_requests_say_what_is_wrong(gateway: Gateway):
     cases = [
         ("GET", "/nope", None, {}, 404, "/docs"),
         ("GET", "/api/v1/topics", None, {}, 404, "mean /v1/topics?"),
+        ("GET", "/api/v1/queues/orders/stats", None, {}, 404, "mean /v1/queues/{topic}"),
         ("PUT", "/produce", None, {}, 405, "PUT"),
         ("GET", f"{read}?ofset=1", None, {}, 400, "`ofset`"),
         ("GET", f"{read}?offset=1&offset=2", None, {}, 400, "'offset' is given twice"),

@@ -148,3 +148,12 @@ def test_what_needs_the_history_says_why_it_is_skipped(clone, tmp_path, monkeypa
     assert "no .git" in reason(download(clone))
     monkeypatch.setenv("PATH", "")
     assert "git is not installed" in reason(clone)
+
+
+@pytest.mark.parametrize("command", ["status", "pack-refs --all", "checkout --detach"])
+def test_an_image_gets_its_commit_from_a_copy_of_the_references(tmp_path, command):
+    git(tmp_path, "init", "--quiet")
+    commit_id = commit(tmp_path)
+    git(tmp_path, *command.split())
+    (tmp_path / ".git").rename(tmp_path / ".git-refs")
+    assert version_of(tmp_path) == f"0.1.0.dev0+g{commit_id}"

@@ -278,13 +278,23 @@ async def _no_route_response(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException), "it handles these"
     code = "METHOD_NOT_ALLOWED" if error.status_code == 405 else "UNKNOWN_ROUTE"
     path = request.url.path
-    paths = dict.fromkeys(operation.path for operation in OPERATIONS)
-    nearest = get_close_matches(path[:PATH_COMPARED_MAX], paths, n=1) if error.status_code == 404 else []
-    hint = f"did you mean {nearest[0]}? See /docs" if nearest else "see /docs"
+    nearest = _nearest_route(path) if error.status_code == 404 else None
+    hint = f"did you mean {nearest}? See /docs" if nearest else "see /docs"
     what = f"{request.method} {path} is not a route; {hint}"
     answer = error_response(request, Refusal(error.status_code, code, what))
     answer.headers.update(error.headers or {})
     return answer
+
+
+def _nearest_route(path: str) -> str | None:
+    """Return the route that is most like a path, with the path's own names in place of its parameters."""
+    path = path.removeprefix("/api")[:PATH_COMPARED_MAX]
+    given = dict(enumerate(path.split("/")))
+    routes = {}
+    for operation in OPERATIONS:
+        segments = enumerate(operation.path.split("/"))
+        routes["/".join(given.get(at, it) if "{" in it else it for at, it in segments)] = operation.path
+    return next((routes[each] for each in get_close_matches(path, routes, n=1)), None)
 
 
 async def _internal_error_response(request: Request, error: Exception) -> Response:

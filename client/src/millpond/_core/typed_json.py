@@ -21,7 +21,6 @@ from millpond._core.models import (
     is_pydantic,
     json_names,
     matching_name,
-    pydantic_config,
     underlying_type,
     union_members,
 )
@@ -229,14 +228,9 @@ class Json(Generic[T]):
     @cached_property
     def _own_heads(self) -> tuple[bytes, ...]:
         """How `JsonUnion` starts a record of the annotated class, whose tag needs no check."""
-        if len(self._models) != 1 or self._allows_extra:
+        if len(self._models) != 1:
             return ()
         return (f'{{"{TAG}":"{self._models[0].__name__}"'.encode(),)
-
-    @cached_property
-    def _allows_extra(self) -> bool:
-        """Whether the annotated class would keep a tag as an extra field."""
-        return pydantic_config(self._models[0]).get("extra") == "allow"
 
     @cached_property
     def _has_tag_field(self) -> bool:
@@ -256,8 +250,6 @@ class Json(Generic[T]):
         is_own = matching_name(tagged.name, [self._models[0].__name__]) is not None
         if not (is_own or tagged.is_class_name):
             return self._read(data)
-        if is_own and self._allows_extra and not (self._ignores_tags or self._has_tag_field):
-            return self._read(tagged.without_tag())
         if not self._ignores_tags:
             if len(self._models) > 1:
                 raise ValueError(f"expected {self._name}, not {tagged.name}")

@@ -544,7 +544,7 @@ _SHORT_REASONS: Final = (
     ("connection refused", Unreached.REFUSED),
     ("connection reset", "connection reset"),
     ("timed out", _TIMED_OUT),
-    ("tcp handshaker shutdown", "connection timed out"),
+    ("tcp handshaker shutdown", _TIMED_OUT),
     ("errors resolving", "its name cannot be resolved"),
 )
 

@@ -79,3 +79,35 @@ def test_arguments_and_step_results_keep_their_types():
     assert received_value(converter.decode(data), shape, converter, pytest.fail) == sent
     stored = stored_value(sent)
     assert restored_value(Raw(stored.value), decode_shape(stored.shape)) == sent
+
+
+class Payment(sqlmodel.SQLModel, table=True):
+    id: int = sqlmodel.Field(primary_key=True)
+    loan_id: int = sqlmodel.Field(foreign_key="loan.id")
+    note: str = sqlmodel.Field(default=None, nullable=True)
+    days: list[date] = sqlmodel.Field(sa_column=sqlmodel.Column(sqlmodel.JSON))
+
+
+class InCents(sqlmodel.SQLModel, table=True):
+    model_config = pydantic.ConfigDict(validate_assignment=True)
+    id: int = sqlmodel.Field(primary_key=True)
+    cents: int
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def from_euros(cls, euros: int) -> int:
+        return 100 * euros
+
+
+def test_a_row_can_be_sent_before_its_insert_and_keeps_json_columns_plain():
+    json = Json(Payment)
+    row = json.decode(b'{"id":null,"note":null,"days":["2030-05-06"]}')
+    assert (row.id, row.loan_id, row.note, row.days) == (None, None, None, ["2030-05-06"])
+    assert json.decode(json.encode(Payment(days=[]))).days == []
+    for invalid in b'{"id":"x","days":[]}', b'{"days":["never"]}':
+        with pytest.raises(pydantic.ValidationError):
+            json.decode(invalid)
+
+
+def test_a_table_that_validates_assignments_is_not_validated_twice():
+    assert Json(InCents).decode(b'{"id":1,"cents":1}').cents == 100

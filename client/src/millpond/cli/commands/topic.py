@@ -185,7 +185,8 @@ def _print_topic(common: CommonOptions, topic: TopicDescription, *, hides_defaul
         from millpond._definitions.planning_topics import DEFAULT_SETTINGS  # noqa: PLC0415 - slow to load
 
         defaults = {f"{key}={value}" for key, value in DEFAULT_SETTINGS.items()}
-        settings = [*(each for each in settings if each not in defaults), "(--all shows the defaults)"]
+        changed = [each for each in settings if each not in defaults]
+        settings = [*(changed or ["defaults"]), "(--all shows every setting)"]
     print("config: " + " ".join(settings))
     columns = "PARTITION LEADER EPOCH REPLICAS ISR ELR LOG-START HIGH-WATERMARK LOG-END".split()
     print_table(columns, [tuple(partition.as_dict().values()) for partition in topic.partitions])
