@@ -19,8 +19,10 @@ from tests.sim.raft.world import simulated
 
 SEEDS = range(8)
 SECONDS = 25.0
-FOUND_SEEDS = (399, 20597)
-"""In each, a voter that had been away could not answer a leader that was added meanwhile."""
+FOUND_SEEDS = (399, 20597, 1310076)
+"""In the first two, a voter that had been away could not answer a leader that was added meanwhile. In the
+last, a voter had the last entry of the leader's snapshot, and never got the entries after it.
+"""
 STOCK_SEEDS = (15, 88)
 """Of those from 0 to 99: in each, the library lost what it had acknowledged."""
 

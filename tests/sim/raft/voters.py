@@ -73,6 +73,9 @@ class VoterProcess:
         addresses = sorted(self.voter.peer_addresses.items())
         site = self.host.world.site
         for peer, address in addresses:
+            # Rule 78 protects a removed voter's address only until it registers, which these do not simulate.
+            if peer not in self.voter.voters and address == self.host.known.get(peer):
+                continue
             if any(address in _addresses(peer, earlier) for earlier in range(1, site)):
                 raise Anomaly(
                     "earlier-address", f"voter {self.host.host_id} dials {address} from site {site}"

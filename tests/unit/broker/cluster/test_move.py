@@ -10,7 +10,7 @@ import pytest
 
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.cluster.move import end_move, plan_move
-from millpond_broker.core.metadata.brokers import move_cluster, without_left_behind
+from millpond_broker.core.metadata.brokers import move_cluster, register_broker, without_left_behind
 from millpond_broker.core.metadata.commands import Envelope, InitCluster, MoveCluster, RegisterBroker, Voter
 from millpond_broker.metadata.command_codec import encode, encode_snapshot
 from millpond_broker.metadata.raft_log import Entry, EntryKind
@@ -82,14 +82,16 @@ def test_a_move_outlasts_a_power_loss_and_an_earlier_configuration():
     assert dialed(disk, "abc") is None
 
 
-def test_the_configured_address_of_a_broker_that_has_not_followed_a_move_is_ignored():
+def test_the_configured_address_of_a_broker_that_has_not_registered_since_a_move_is_ignored():
     store = Store.open(disk_of("abc", "abcd"), DATA)
     with closing(store.raft_log):
         before = replayed(store)
     after, _ = move_cluster(before, 9, MoveCluster((Voter(1, "", "x"), Voter(2, "", "y"))))
     configured = dict(enumerate("xycd", 1))
     assert without_left_behind(configured, before) == configured
-    assert without_left_behind(configured, after) == {1: "x", 2: "y"}
+    assert without_left_behind(configured, after) == {}
+    after, _ = register_broker(after, 10, RegisterBroker(4, bytes(16), "disk-4", "client", "d", "", ""))
+    assert without_left_behind(configured, after) == {4: "d"}
 
 
 def test_no_entry_from_before_a_move_is_left_for_a_new_voter_to_replay():

@@ -145,8 +145,8 @@ def move_cluster(image: MetadataImage, _index: int, command: MoveCluster) -> tup
 
 
 def without_left_behind(configured: Mapping[int, str], image: MetadataImage) -> dict[int, str]:
-    """Return the configured addresses, except those of brokers that have not followed a move (rule 78)."""
-    left_behind = {key for key, broker in image.brokers.items() if broker.peer_address == UNKNOWN_ADDRESS}
+    """Return the configured addresses, except those of brokers that have not registered since a move."""
+    left_behind = {key for key, broker in image.brokers.items() if broker.address == UNKNOWN_ADDRESS}
     return {key: address for key, address in configured.items() if key not in left_behind}
 
 

@@ -526,8 +526,11 @@ class Voter:
             return
         library = self._library
         snapshot = message.snapshot
-        library.deliver_heartbeat(peer, message.term, commit_index=0)  # only the term and the leader count
         term_here = self._store.raft_log.term_at(snapshot.last_index)
+        # If this log has the snapshot's last entry, it is committed up to there. Without learning that, this
+        # voter would keep asking for earlier entries, which the leader no longer has.
+        commit_index = snapshot.last_index if term_here == snapshot.last_term else 0
+        library.deliver_heartbeat(peer, message.term, commit_index)
         if self._guards.is_snapshot_needed(message, term_here, library.applied_index):
             image = self._guards.image_of(message)
             if image is None:
