@@ -8,7 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
+import millpond.sync
 from millpond.testing import LocalCluster
+from millpond_gateway.mqtt.messages import Mark, headers_of
 from millpond_gateway.mqtt.packets import (
     Connect,
     Disconnect,
@@ -22,6 +24,8 @@ from millpond_gateway.mqtt.packets import (
     Will,
 )
 from millpond_gateway.mqtt.packets.codec import encode
+from millpond_gateway.mqtt.routing.live import LIVE, MARK
+from millpond_gateway.mqtt.routing.log import MESSAGES
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient
@@ -127,6 +131,27 @@ def test_a_publisher_keeps_its_order_across_qos_topics_and_gateways(address, els
             each.subscribe(f"{name}/#")
         sent = publish_at_once(publisher, name, random.Random(1).choices(range(3), k=120))
         assert [each.payloads(len(sent)) for each in (near, far, slow)] == [sent] * 3
+
+
+def test_two_batches_whose_messages_wait_for_each_other_are_interleaved(cluster, address, name):
+    """A gateway that has fallen behind reads such batches, since its consumers join small ones."""
+
+    def headers(qos: int, after: Mark | None) -> list[tuple[str, bytes]]:
+        return headers_of(Publish(name, b"", qos), "publisher", after)
+
+    with (
+        MqttClient(address) as watcher,
+        millpond.sync.connect(cluster.bootstrap) as client,
+        client.producer() as producer,
+    ):
+        watcher.subscribe(name)
+        (end,) = client.admin.list_offsets(MESSAGES, at="end", partitions=[0]).values()
+        forwarded, keys = [Mark(name, number) for number in (1, 2, 3)], [name.encode()] * 3
+        live = [[*headers(0, Mark("0", end + mark.number)), (MARK, mark.to_bytes())] for mark in forwarded]
+        logged = [headers(1, mark) for mark in (None, *forwarded[:2])]
+        producer.send_many(LIVE, [b"2", b"4", b"6"], keys=keys, headers=live, partition=0)
+        producer.send_many(MESSAGES, [b"1", b"3", b"5"], keys=keys, headers=logged, partition=0)
+        assert watcher.payloads(6) == [b"1", b"2", b"3", b"4", b"5", b"6"]
 
 
 def test_qos_0_waits_for_what_a_slow_subscriber_has_left_in_the_log(address: str, name: str):

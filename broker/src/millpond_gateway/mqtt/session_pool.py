@@ -349,22 +349,20 @@ class SessionPool:
 
     # --- messages -----------------------------------------------------------------------------------------
 
-    async def _dispatch_batch(self, batch: Batch) -> None:
-        """Offer each message of a batch from the log to its subscribers. First wait for any forwarded
-        messages with QoS 0 that the same publishers sent earlier.
+    async def _dispatch_batch(self, batch: Batch) -> int | None:
+        """The `Dispatch` of the log. A message first waits for any forwarded message with QoS 0 that its
+        publisher sent earlier.
         """
-        found = list(messages_of(batch, self._routes.for_topic))
         since_ms = now_ms() - FORWARDED_MS
-        if awaited := [
-            message.after
-            for message, _ in found
-            if message.after and message.at_ms > since_ms and not self._live.has_passed(message.after)
-        ]:
-            await self._live.wait_until_passed(awaited)
-            found = list(messages_of(batch, self._routes.for_topic))  # clients may have come and gone
-        for message, wanted in found:
+        for message, wanted in messages_of(batch, self._routes.for_topic):
+            if message.after and message.at_ms > since_ms and not self._live.has_passed(message.after):
+                if message.offset > batch.offsets[0]:
+                    return message.offset
+                await self._live.wait_until_passed(message.after)
+                return await self._dispatch_batch(batch)  # clients may have come and gone
             for each in wanted:
                 each.client.offer(message, each)
+        return None
 
     def _cut_offsets(self, partition: int, end: int) -> None:
         """Make all clients forget a partition's offsets from `end` on. The log may have lost those records,
@@ -376,13 +374,18 @@ class SessionPool:
             for held in client.session.cut_from(partition, end):
                 self._routes.replace(client, held)
 
-    async def _dispatch_live(self, batch: Batch) -> None:
-        """Deliver the messages with QoS 0 that other pools have forwarded. Each first waits until its
-        publisher's earlier message in the log has been dispatched.
+    async def _dispatch_live(self, batch: Batch) -> int | None:
+        """The `Dispatch` of the messages with QoS 0 that other pools have forwarded. Each first waits until
+        its publisher's earlier message in the log has been dispatched.
         """
         for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
             if (after := message.after) and after.place.isdigit():
-                await self._log.wait_for_mark(int(after.place), after.number)
+                partition = int(after.place)
+                if message.offset > batch.offsets[0] and not self._log.has_dispatched(
+                    partition, after.number
+                ):
+                    return message.offset
+                await self._log.wait_for_mark(partition, after.number)
             message.partition = message.offset = -1  # the message is not in the log
             self._fan_out(message, self._routes.for_topic(message.topic))
             for share in self._shares.matching(message.topic):
@@ -390,6 +393,7 @@ class SessionPool:
                 others = self._peers.pools_with_share(share.name)
                 if share.name not in message.served and all(self._own < other for other in others):
                     self._give_to_share(share, message)
+        return None
 
     def _fan_out(self, message: Message, wanted: Sequence[Route[Connection]]) -> None:
         """Send a message with QoS 0 to its subscribers, encoding it only once for most of them."""

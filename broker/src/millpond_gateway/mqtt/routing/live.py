@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -18,7 +18,7 @@ from millpond.errors import MillpondError
 from millpond.gateways import find_topic
 from millpond_gateway.mqtt.messages import SERVED, Mark, Message, headers_of
 from millpond_gateway.mqtt.packets import Publish
-from millpond_gateway.mqtt.routing.log import Batch
+from millpond_gateway.mqtt.routing.log import Dispatch, dispatch_in_parts
 from millpond_gateway.mqtt.routing.order import partition_of
 
 LIVE: Final = "mqtt.live"
@@ -40,9 +40,7 @@ _log: Final = logging.getLogger("millpond")
 class LiveForwarder:
     """Forwards this pool's messages with QoS 0 to the other pools, and reads theirs."""
 
-    def __init__(
-        self, client: millpond.Client, own: str, dispatch: Callable[[Batch], Awaitable[None]]
-    ) -> None:
+    def __init__(self, client: millpond.Client, own: str, dispatch: Dispatch) -> None:
         self._client = client
         self.own: Final = (FROM, own.encode())
         """The header on this pool's messages."""
@@ -71,10 +69,10 @@ class LiveForwarder:
         if not self._is_read:
             return
         async for batch in self._consumer.batches():
-            await self._dispatch(batch)
-            for headers in batch.headers if batch.has_headers else ():  # a batch may be from several pools
-                if mark := Mark.from_bytes(headers.get(MARK) or b""):
-                    self._record_passed(mark)
+            async for part in dispatch_in_parts(batch, self._dispatch):
+                for headers in part.headers if part.has_headers else ():  # they may be from several pools
+                    if mark := Mark.from_bytes(headers.get(MARK) or b""):
+                        self._record_passed(mark)
 
     def _record_passed(self, mark: Mark) -> None:
         if len(self._passed) >= POOLS_MAX:
@@ -88,17 +86,16 @@ class LiveForwarder:
             return True
         return mark.place == self._sent.place or self._passed.get(mark.place, 0) >= mark.number
 
-    async def wait_until_passed(self, marks: list[Mark]) -> None:
-        """Wait up to LATE_SECONDS until these forwarded messages have been dispatched. Those that have not
-        arrived by then count as lost, and nothing waits for them again.
+    async def wait_until_passed(self, mark: Mark) -> None:
+        """Wait up to LATE_SECONDS until a forwarded message has been dispatched. If it has not arrived by
+        then, it counts as lost, and nothing waits for it again.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(LATE_SECONDS):
-                while not all(map(self.has_passed, marks)):
+                while not self.has_passed(mark):
                     self._advanced.clear()
                     await self._advanced.wait()
-        for mark in marks:
-            self._record_passed(mark)
+        self._record_passed(mark)
 
     def send(self, message: Message, served: Iterable[str]) -> Mark:
         """Forward a message to the other pools, and return its mark. `served`: the shared subscriptions for

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -48,13 +48,17 @@ cluster again.
 
 Batch = Any
 """A RecordBatch of the SDK."""
+Dispatch = Callable[[Batch], Awaitable[int | None]]
+"""Offers a batch's messages to clients. It waits only before the first record. If a later message must wait,
+it stops there and returns that message's offset.
+"""
 
 
 class Log:
     """Reads new records of `mqtt.messages`, and caches the recent ones.
 
-    `dispatch` gets each batch once, in the order of its partition. It must not await anything once it has
-    begun to offer the batch's messages to clients.
+    `dispatch` gets the batches of each partition in order. It must not await anything once it has begun to
+    offer a batch's messages to clients.
 
     `on_cut` gets a partition and an offset. Whoever holds offsets from there on must forget them, because
     their records may be lost.
@@ -63,7 +67,7 @@ class Log:
     def __init__(
         self,
         client: millpond.Client,
-        dispatch: Callable[[Batch], Awaitable[None]],
+        dispatch: Dispatch,
         on_cut: Callable[[int, int], None],
     ) -> None:
         self._client = client
@@ -128,10 +132,10 @@ class Log:
                 start = whole.offsets[0] if len(whole) else whole.next_offset
                 self._begin_epoch(whole.partition, epoch, start)
             for batch in _split_batch(whole):
-                await self._dispatch(batch)
-                self.ends[batch.partition] = batch.next_offset
-                self._cache_batch(batch)
-                self._advanced.set()
+                async for part in dispatch_in_parts(batch, self._dispatch):
+                    self.ends[part.partition] = part.next_offset
+                    self._cache_batch(part)
+                    self._advanced.set()
                 if batch.next_offset < whole.next_offset:
                     await asyncio.sleep(0)
 
@@ -285,6 +289,19 @@ class Log:
             await self.wait_until_dispatched(partition, offset)
             if not self.has_dispatched(partition, offset):
                 self._awaited_in_vain[partition] = offset
+
+
+async def dispatch_in_parts(batch: Batch, dispatch: Dispatch) -> AsyncGenerator[Batch, None]:
+    """Dispatch a batch, and yield each part once it has been dispatched.
+
+    A message may wait for one on the other path, which in turn waits for an earlier message of this batch. So
+    the caller must record each part before the next one waits.
+    """
+    while (offset := await dispatch(batch)) is not None:
+        at = bisect_left(batch.offsets, offset)
+        yield batch.slice(0, at, offset)
+        batch = batch.slice(at, len(batch), batch.next_offset)
+    yield batch
 
 
 def _split_batch(batch: Batch) -> Iterator[Batch]:
