@@ -148,6 +148,16 @@ async def test_jobs_wait_for_the_first_worker_and_are_settled_one_by_one(queues,
     await worker.ok(f"$queue/{queue}/$ack", message_id=told(delivery)["message-id"])
     await worker.ok(f"$queue/{queue}/$ack", message_id=told(delivery)["message-id"])  # sent again
     assert await worker.jobs(1) == [b"2"]
+
+
+async def test_a_request_carries_its_response_topic_and_correlation_data_to_the_worker(queues, queue):
+    properties = Properties(response_topic="responses/sensor", correlation_data=b"\xff\x07")
+    answer = await Device(queues, "sensor").start(Publish(f"$queue/{queue}", b"1", 1, properties=properties))
+    assert answer.reason is ReasonCode.SUCCESS
+    worker = Device(queues, "resizer-1")
+    await worker.subscribe(f"$queue/{queue}")
+    received = (await worker.next()).publish.properties
+    assert (received.response_topic, received.correlation_data) == ("responses/sensor", b"\xff\x07")
     await worker.leave()
 
 
