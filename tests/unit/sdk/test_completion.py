@@ -1,7 +1,8 @@
 """Editors that use Jedi complete the objects of a `with` block."""
 
-import jedi
 import pytest
+
+jedi = pytest.importorskip("jedi", reason="only the `dev` extra has it")
 
 SYNC = "import millpond.sync\nwith millpond.sync.connect() as c, {} as it:\n    {}"
 ASYNCIO = "import millpond\nasync def main():\n  async with millpond.connect() as c, {} as it:\n    {}"
