@@ -7,13 +7,14 @@ import subprocess
 import sys
 
 import fastavro
-import pyarrow as pa
 import pytest
-from pyarrow import feather, parquet
 
 from tests.unit.sdk.cli.reading import found, read
 
-pl = pytest.importorskip("polars", reason="only the `dev` extra has it")
+pl, pa, feather, parquet = (
+    pytest.importorskip(name, reason="only the `dev` extra has it")
+    for name in ("polars", "pyarrow", "pyarrow.feather", "pyarrow.parquet")
+)
 pytestmark = pytest.mark.filterwarnings("ignore:.*[Ff]eather.* deprecated")
 
 ROWS = [{"id": 10, "city": "Łódź"}, {"id": 11, "city": "Oslo"}]
