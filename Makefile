@@ -428,7 +428,8 @@ compare: $(VENV)/.installed-dev ## benchmark against Kafka, NATS, Redis and Rabb
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
 	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(ON_CLOUD) $(COMPARE_ARGS)
 
-figures: compare ## regenerate the results in docs/about/benchmarks.md (over an hour, on an idle machine)
+figures: ## regenerate the results in docs/about/benchmarks.md and the README (about 45 minutes, on an idle machine)
+	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--published $(COMPARE_ARGS)'
 	$(BIN)/python -m bench.targets
 	$(BIN)/python -m bench.compare.page
 

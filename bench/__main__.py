@@ -379,7 +379,8 @@ def main() -> int:
     )
     parser.add_argument("--json", type=Path, help="write the table here too")
     parser.add_argument("--records", type=int, help="how many, for sections that can do with fewer")
-    parser.add_argument("section", nargs="*", help="which sections (default: all that are short)")
+    names = f"by default {', '.join(SECTIONS)}; these take minutes: {', '.join(LONG_SECTIONS)}"
+    parser.add_argument("section", nargs="*", help=names)
     options = parser.parse_args()
     sections = {**SECTIONS, **LONG_SECTIONS}
     if unknown := set(options.section) - set(sections):

@@ -13,7 +13,7 @@ import asyncio
 import gc
 import json
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -25,6 +25,7 @@ from rich.table import Table
 
 import millpond
 from bench import mqtt, mqtt_queues, schedules
+from bench.compare.searches import highest_rate
 from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
 from bench.metadata import at
@@ -39,16 +40,16 @@ FILE: Final = Path("targets.json")
 TOPIC: Final = "written"
 """The topic that `bench.failover` and `bench.groups` use as well."""
 RATE: Final = 1000
-LATENCY_SECONDS: Final = 15.0
-WARM_SECONDS: Final = 3.0
+P99_MS_MAX: Final = 10
+WARM_SECONDS: Final = 1
+ROUND_SECONDS: Final = 3
+SEARCHES: Final = 3
 JOINS: Final = 20
 MEMBERS: Final = 3
 KILLS: Final = 8
 MILLION: Final = 1_000_000
 YEAR_SECONDS: Final = 365 * 86_400
-JOBS_A_SECOND: Final = 10_000
-JOB_SECONDS: Final = 3
-JOB_ROUNDS: Final = 3
+JOBS_PER_SECOND: Final = 10_000
 
 
 @dataclass(frozen=True)
@@ -70,23 +71,6 @@ def two_digits(value: float) -> str:
     return f"{float(scientific):,.{decimals}f}"
 
 
-class ProcessorTime:
-    """The processor time that some processes use from now on, in all their threads and in the kernel."""
-
-    def __init__(self, *pids: int) -> None:
-        self._before_s = {pid: mqtt.processor_s(pid) for pid in pids}
-
-    def microseconds_each(self, messages: int) -> list[float]:
-        """Return what each process has used for a message, in the order in which they were given."""
-        return [1e6 * (mqtt.processor_s(pid) - before) / messages for pid, before in self._before_s.items()]
-
-
-def busiest_first(microseconds: list[float]) -> str:
-    """Format the processor times of several brokers."""
-    *others, last = map(two_digits, sorted(microseconds, reverse=True))
-    return f"{', '.join(others)} and {last} µs"
-
-
 @contextmanager
 def without_collections() -> Iterator[None]:
     """Collect no garbage in this process, since it is the servers that are measured."""
@@ -106,48 +90,49 @@ async def brokers(count: int, partitions: int = 1) -> AsyncIterator[tuple[LocalC
         yield cluster, client
 
 
+def up_to(rate: float) -> str:
+    """Format the highest rate that meets a latency target."""
+    return f"up to {two_digits(rate)}/s" if rate else "at no rate"
+
+
+async def highest_quick_rate(latencies_s: Callable[[int], Coroutine[None, None, list[float]]]) -> float:
+    """Find the highest rate whose p99 latency is below `P99_MS_MAX`. Return the median of a few searches."""
+    loop = asyncio.get_running_loop()
+
+    def passes(rate: int) -> bool:
+        with without_collections():
+            found_s = asyncio.run_coroutine_threadsafe(latencies_s(rate), loop).result()
+        return 1000 * at(sorted(found_s), 0.99) < P99_MS_MAX
+
+    return median([await asyncio.to_thread(highest_rate, passes) for _ in range(SEARCHES)])
+
+
 async def mqtt_queue() -> list[Target]:
-    """Jobs go through the MQTT gateway at a fixed rate, each timed from the instant at which it is due."""
-    count = JOB_SECONDS * JOBS_A_SECOND
-    medians_ms: list[float] = []
-    p99s_ms: list[float] = []
+    """Send jobs through the MQTT gateway at fixed rates, and time each from its scheduled send time."""
     with ExitStack() as stack:
-        port, gateway = mqtt.millpond(stack, Path.cwd())
+        port, _ = mqtt.millpond(stack, Path.cwd())
         await mqtt.until_ready(port)
-        await mqtt_queues.run("millpond", port, JOBS_A_SECOND, None)
-        used = ProcessorTime(gateway, *brokers_cpu_seconds())
-        for _ in range(JOB_ROUNDS):
-            with without_collections():
-                _, waits_s = await mqtt_queues.run("millpond", port, count, JOBS_A_SECOND)
-            waits_ms = sorted(1000 * each for each in waits_s)
-            medians_ms.append(median(waits_ms))
-            p99s_ms.append(at(waits_ms, 0.99))
-        gateway_us, broker_us = used.microseconds_each(JOB_ROUNDS * count)
-    how = (
-        f"one broker, one publisher, {mqtt_queues.WORKERS} workers, QoS 1, "
-        f"from scheduled send time to delivery; median {two_digits(median(medians_ms))} ms. "
-        f"Cost per job: gateway {two_digits(gateway_us)} µs, broker {two_digits(broker_us)} µs, "
-        f"against a budget of {1e6 / JOBS_A_SECOND:.0f} µs per core"
-    )
-    p99_ms = median(p99s_ms)
-    return [
-        Target("MQTT queue: 10,000 jobs/s, p99 below 10 ms", f"{two_digits(p99_ms)} ms", how, p99_ms < 10)
-    ]
+        await mqtt_queues.run("millpond", port, JOBS_PER_SECOND, None)
+
+        async def latencies_s(rate: int) -> list[float]:
+            return (await mqtt_queues.run("millpond", port, ROUND_SECONDS * rate, rate))[1]
+
+        rate = await highest_quick_rate(latencies_s)
+    asked = f"MQTT queue: p99 below {P99_MS_MAX} ms at {JOBS_PER_SECOND:,} jobs/s"
+    how = f"one broker, one publisher, {mqtt_queues.WORKERS} workers, QoS 1, until delivery"
+    return [Target(asked, up_to(rate), how, rate >= JOBS_PER_SECOND)]
 
 
 async def scheduled_million() -> list[Target]:
     """A million messages are scheduled for next year. While they wait, others have to come on time."""
     async with schedules.stage() as stage:
         before_mb = {pid: resident_mb(pid) for pid in brokers_cpu_seconds()}
-        used = ProcessorTime(*before_mb)
         rate = await stage.schedule("later", MILLION, int(1000 * (time.time() + YEAR_SECONDS)))
-        brokers_us = used.microseconds_each(MILLION)
         grown_mb = max(resident_mb(pid) - before for pid, before in before_mb.items())
         late_ms = await stage.lateness()
         waiting = MILLION - await stage.produced("later")
     how = (
-        f"three brokers, 100 bytes each, scheduled at {two_digits(rate)}/s in requests of "
-        f"{schedules.REQUEST_MESSAGES}. Broker cost per message: {busiest_first(brokers_us)}. "
+        f"three brokers; scheduled at {two_digits(rate)}/s, and due in a year. "
         f"Memory grows by at most {two_digits(grown_mb)} MB per broker. "
         f"Other scheduled messages arrive {two_digits(median(late_ms))} ms late; "
         f"p99 {two_digits(at(late_ms, 0.99))} ms"
@@ -156,49 +141,27 @@ async def scheduled_million() -> list[Target]:
 
 
 async def latency() -> list[Target]:
-    """One record a millisecond through three brokers, each timed from the instant at which it is due."""
-    async with brokers(3) as (_, client), client.producer() as producer, client.consumer(TOPIC) as consumer:
-        due, acked, seen = dict[int, float](), dict[int, float](), dict[int, float]()
-        total = int((WARM_SECONDS + LATENCY_SECONDS) * RATE)
+    """Publish to three brokers at fixed rates, and time each record from its scheduled send time."""
+    async with brokers(3) as (_, client), client.producer() as producer:
 
-        async def read() -> None:
-            async for record in consumer:
-                seen[int(record.value)] = time.perf_counter()
-                if len(seen) == total:
-                    return
-
-        async def note(number: int, delivery: Delivery) -> None:
+        async def latency_s(due: float, delivery: Delivery) -> float:
             await delivery
-            acked[number] = time.perf_counter()
+            return time.perf_counter() - due
 
-        with without_collections():
+        async def latencies_s(rate: int) -> list[float]:
+            sends = []
             async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
-                tasks.create_task(read())
                 began = time.perf_counter()
-                for number in range(total):
-                    due[number] = began + number / RATE
-                    if (early := due[number] - time.perf_counter()) > 0:
-                        await asyncio.sleep(early)
-                    delivery = await producer.enqueue(TOPIC, (b"%d" % number).ljust(100))
-                    tasks.create_task(note(number, delivery))
-    warm = range(int(WARM_SECONDS * RATE), total)
-    published = sorted(1000 * (acked[each] - due[each]) for each in warm)
-    consumed = sorted(1000 * max(0.0, seen[each] - acked[each]) for each in warm)
-    how = f"three brokers, one partition, {RATE:,} records/s"
-    return [
-        Target(
-            "publish p99 below 10 ms, without keys",
-            f"{two_digits(at(published, 0.99))} ms",
-            f"{how}, from scheduled send time to acknowledgement; median {two_digits(median(published))} ms",
-            at(published, 0.99) < 10,
-        ),
-        Target(
-            "consume p99 below 5 ms, without keys",
-            f"{two_digits(at(consumed, 0.99))} ms",
-            "the same records, from acknowledgement to delivery",
-            at(consumed, 0.99) < 5,
-        ),
-    ]
+                for number in range((WARM_SECONDS + ROUND_SECONDS) * rate):
+                    due = began + number / rate
+                    await asyncio.sleep(due - time.perf_counter())
+                    sends.append(tasks.create_task(latency_s(due, await producer.enqueue(TOPIC, bytes(100)))))
+            return [send.result() for send in sends[WARM_SECONDS * rate :]]
+
+        rate = await highest_quick_rate(latencies_s)
+    asked = f"publish p99 below {P99_MS_MAX} ms at {RATE:,} records/s"
+    how = "three brokers, one partition, until the acknowledgement"
+    return [Target(asked, up_to(rate), how, rate >= RATE)]
 
 
 async def rebalances() -> list[Target]:

@@ -15,13 +15,14 @@ import platform
 import sysconfig
 import time
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from rich.console import Console
 
 from bench.compare.report import figure, ratios, table
-from bench.compare.settings import ORDINARY_DISK, QUICK, SETTINGS, WORKS, Setting
+from bench.compare.settings import ORDINARY_DISK, PUBLISHED, QUICK, SETTINGS, WORKS, Setting
 from bench.compare.systems import MODULES, VARIANTS
 from bench.compare.turns import Measured, Plan, measure
 
@@ -60,7 +61,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--quick", action="store_true", help="only sending and reading 100 bytes, on disk, on 1 and 3 nodes")
+    add_subset = partial(parser.add_mutually_exclusive_group().add_argument, action="store_true")
+    add_subset("--quick", help="only sending and reading 100 bytes, on disk, on 1 and 3 nodes")
+    add_subset("--published", help="only what docs/about/benchmarks.md shows")
     add("--rounds", type=int, default=DEFAULT.rounds, help="by default %(default)s")
     add("--seconds", type=float, default=DEFAULT.seconds, help="of one round; by default %(default)s")
     add("--warm-seconds", type=float, default=DEFAULT.warm_seconds, help="Kafka's longest warm-up per work")
@@ -68,7 +71,7 @@ def main() -> None:
     add("--json", type=Path, default=Path("compare.json"), help="the picture is written next to it")
     add("--nodes", type=int, nargs="+", help="one cluster of each size for all --works, in the order given")
     add("--works", nargs="+", choices=WORKS, default=list(WORKS), help="only these")
-    add("--systems", nargs="+", choices=MODULES, help="by default, those in the manual's tables")
+    add("--systems", nargs="+", choices=MODULES, help="by default, those of each setting")
     add("--setting", default="", help='only settings whose title has this text, such as "3 nodes"')
     add("--sync-ms", type=float, help="only the settings with slower syncs, which then take so much longer")
     arguments = parser.parse_args()
@@ -78,7 +81,7 @@ def main() -> None:
     console = Console(record=True, width=190)
     skipped: dict[str, str] = {}
     everything: list[Measured] = []
-    settings = QUICK if arguments.quick else SETTINGS
+    settings = QUICK if arguments.quick else PUBLISHED if arguments.published else SETTINGS
     if arguments.nodes:
         chosen = Setting(sync_ms=arguments.sync_ms or 0.0, works=tuple(arguments.works))
         settings = tuple(replace(chosen, nodes=nodes) for nodes in arguments.nodes)

@@ -14,15 +14,7 @@ from statistics import median
 from typing import Any, Final
 
 from bench import targets
-from bench.compare.settings import (
-    BACKFILL_SETTING,
-    KEYED_SETTINGS,
-    ORDINARY_DISK,
-    UNKEYED_SETTINGS,
-    VARIATIONS,
-    WORKS,
-    Setting,
-)
+from bench.compare.settings import BACKFILL_SETTING, PUBLISHED_KEYED, PUBLISHED_UNKEYED, WORKS, Setting
 from bench.compare.systems import OURS, PEERS
 from bench.other_load import CORES_MAX
 from bench.targets import Target, two_digits
@@ -53,8 +45,8 @@ THROUGHPUT_TARGETS: Final = (
     (1_000_000, 3, "columns"),
 )
 """Records per second, the number of brokers, and the workload."""
-LATENCY_TARGETS: Final = ("steady-500", "steady-12", "steady-100")
-P99_MS_MAX: Final = 10
+KEYED_RATE_MIN: Final = 2_000
+"""Keyed records per second at which the latency target must hold."""
 Measured = Mapping[str, Any]
 Results = Mapping[tuple[str, str, str], Measured]
 """By setting, workload and system."""
@@ -95,7 +87,7 @@ def conditions(results: Results, machine: Mapping[str, Any]) -> Iterator[str]:
 
 
 def compared(results: Results) -> Iterator[str]:
-    """Yield the lines of a table for each cluster size and disk, and of one table for the variations."""
+    """Yield the lines of a table for each cluster size and disk."""
     versions = {system: each["version"] for (_, _, system), each in results.items()}
     systems = [system for system in (OURS, *PEERS) if system in versions]
     names = [system if system == OURS else f"{system} {versions[system]}" for system in systems]
@@ -104,23 +96,23 @@ def compared(results: Results) -> Iterator[str]:
         found = [results.get((str(setting), work, system)) for system in systems]
         return ["" if each is None else cell(each) for each in found]
 
-    for setting in (*UNKEYED_SETTINGS, *ORDINARY_DISK):
-        yield _head(str(setting), *names)
+    separator = ""
+    for setting in PUBLISHED_UNKEYED:
+        yield separator + _head(str(setting), *names)
+        separator = "\n"
         yield from (_row(_title(work), *cells(setting, work)) for work in setting.works)
+        if setting.sync_ms:
+            continue
         cpu = cells(setting, "each", lambda each: f"{two_digits(each['server_cpu_seconds'])} s")
         yield _row("server CPU time per million records, one call per record", *cpu)
         memory = cells(setting, "each", lambda each: f"{two_digits(each['memory_mib'])} MiB")
         yield _row("server memory after those writes", *memory)
-        yield ""
-    yield _head("writes, one call per record", *names, f"{OURS}, bulk writes")
-    for setting in VARIATIONS:
-        yield _row(str(setting), *cells(setting, "each"), _figure(_ours(results, setting, "columns")))
 
 
 def keyed(results: Results) -> Iterator[str]:
     """Yield the lines of a table of keyed workloads for each cluster size."""
     separator = ""
-    for setting in KEYED_SETTINGS:
+    for setting in PUBLISHED_KEYED:
         yield separator + _head(CLUSTERS[setting.nodes], *(KEYED_COLUMNS[each] for each in setting.systems))
         for work in setting.works:
             found = [results.get((str(setting), work, system)) for system in setting.systems]
@@ -145,14 +137,15 @@ def derived_targets(results: Results) -> Iterator[Target]:
     """Yield the targets that the comparison has already measured."""
     for rate_min, nodes, work in THROUGHPUT_TARGETS:
         measured = _ours(results, Setting(nodes), work)
-        method = f"{WORKS[work].title}; one producer, 100-byte records, no keys, one partition"
         is_met = median(measured["rounds"]) >= rate_min
-        yield Target(f"{rate_min:,} records/s on {CLUSTERS[nodes]}", _figure(measured), method, is_met)
+        yield Target(
+            f"{rate_min:,} records/s on {CLUSTERS[nodes]}", _figure(measured), WORKS[work].title, is_met
+        )
+    limit = f"p99 below {WORKS['highest-rate'].p99_ms_max:g} ms"
     for nodes, cluster in CLUSTERS.items():
-        for work in LATENCY_TARGETS:
-            p99_ms = _ours(results, Setting(nodes), work)["p99_ms"]
-            asked = f"p99 below {P99_MS_MAX} ms with keys, on {cluster}"
-            yield Target(asked, f"{two_digits(p99_ms)} ms", WORKS[work].title, p99_ms < P99_MS_MAX)
+        rate = median(_ours(results, Setting(nodes), "highest-rate")["rounds"])
+        asked = f"{limit} at {KEYED_RATE_MIN:,} keyed records/s on {cluster}"
+        yield Target(asked, targets.up_to(rate), "end-to-end latency", rate >= KEYED_RATE_MIN)
 
 
 def target_table(found: Sequence[Measured]) -> Iterator[str]:
@@ -167,7 +160,7 @@ def headlines(results: Results, machine: Mapping[str, Any], all_targets: Sequenc
     yield _head("", *CLUSTERS.values())
     for title, work in HEADLINES:
         yield _row(title, *(_figure(_ours(results, Setting(nodes), work)) for nodes in CLUSTERS))
-    missed = dict.fromkeys(each["asked"] for each in all_targets if not each["is_met"])
+    missed = [f"{each['asked']} ({each['measured']})" for each in all_targets if not each["is_met"]]
     yield ""
     yield f"Brokers and clients shared {machine['cores']} virtual cores ({machine['model']})."
     yield f"Missed [targets](docs/about/benchmarks.md#targets): {'; '.join(missed) or 'none'}."

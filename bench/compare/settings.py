@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
 Purpose = Literal["sent", "log", "shared", "jobs", "keyed", "models"]
@@ -122,7 +122,7 @@ class Setting:
     partitions: int = 1
     works: tuple[str, ...] = ("each", "columns")
     systems: tuple[str, ...] = EVERY_SYSTEM
-    """The systems whose results are published. `--systems` overrides them."""
+    """The systems that take part. `--systems` overrides them."""
 
     def __str__(self) -> str:
         when = "on disk" if self.sync else "in memory"
@@ -159,3 +159,16 @@ VARIATIONS: Final = (
     Setting(partitions=1000),
 )
 SETTINGS: Final = (*KEYED_SETTINGS, BACKFILL_SETTING, *UNKEYED_SETTINGS, *ORDINARY_DISK, *VARIATIONS)
+
+PUBLISHED_KEYED: Final = tuple(
+    replace(each, works=("keys-12", "keys-100", "models-write", "models-read", "steady-12", "highest-rate"))
+    for each in KEYED_SETTINGS
+)
+_PUBLISHED_WORKS: Final = ("await", "await-50", "each", "columns", "read", "jobs", "follow-2000")
+PUBLISHED_UNKEYED: Final = (
+    Setting(works=_PUBLISHED_WORKS),
+    Setting(nodes=3, works=_PUBLISHED_WORKS),
+    Setting(nodes=3, sync_ms=SYNC_MS, works=("await", "each")),
+)
+PUBLISHED: Final = (*PUBLISHED_KEYED, BACKFILL_SETTING, *PUBLISHED_UNKEYED)
+"""The part of `SETTINGS` that the manual shows."""

@@ -7,7 +7,7 @@ import pytest
 
 from bench import other_load
 from bench.compare import page, searches
-from bench.compare.settings import SETTINGS, WORKS, Setting
+from bench.compare.settings import PUBLISHED, WORKS, Setting
 
 
 def test_one_disturbed_row_keeps_all_figures_from_the_manual(tmp_path, monkeypatch):
@@ -60,7 +60,7 @@ def run(tmp_path, monkeypatch):
         (str(setting), work, system): common
         | {"setting": str(setting), "work": work, "system": system}
         | {"p99_ms": 2 if WORKS[work].is_latency else None, "backfill_mb_per_second": 1}
-        for setting in SETTINGS
+        for setting in PUBLISHED
         for work in setting.works
         for system in setting.systems
     }
@@ -87,8 +87,15 @@ def test_the_readme_the_tables_and_the_targets_show_the_same_results(run):
         ["780,000/s", "1.0/s"],
         ["780,000/s", "yes"],
     ]
-    assert [row[2] for row in rows_with(page.PAGE, "| 77 ms |")] == ["**no**"]
-    assert [row[2] for row in rows_with(page.PAGE, "| 7.7 ms |")] == ["yes"]
+
+
+def test_a_latency_target_shows_its_highest_rate_and_the_readme_names_only_a_miss(run):
+    run[str(Setting(1)), "highest-rate", "millpond"]["rounds"] = [2_200]
+    run[str(Setting(3)), "highest-rate", "millpond"]["rounds"] = [1_900]
+    publish(run)
+    assert [row[2] for row in rows_with(page.PAGE, "up to 2,200/s")] == ["yes"]
+    assert [row[2] for row in rows_with(page.PAGE, "up to 1,900/s")] == ["**no**"]
+    assert [rate in page.README.read_text() for rate in ("2,200/s", "1,900/s")] == [False, True]
 
 
 def test_an_incomplete_run_changes_no_page(run):
