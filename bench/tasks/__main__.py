@@ -1,7 +1,7 @@
 """`millpond.tasks` beside Celery and Dramatiq: `make bench-tasks`, or `python -m bench.tasks`.
 
-The systems take turns at each work, round by round. The tables have the medians of the rounds, and are
-printed as docs/about/benchmarks.md has them. Systems that are not installed are skipped, and named.
+The systems take turns at each work, round by round. The tables have the medians of the rounds, in
+Markdown for docs/about/benchmarks.md. Systems that are not installed are skipped, and named.
 """
 
 from __future__ import annotations

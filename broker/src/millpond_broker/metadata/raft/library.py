@@ -60,7 +60,7 @@ Settle = Callable[[bool], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Timing:
-    """The timing of elections in seconds. See docs/about/benchmarks.md for measurements."""
+    """The timing of elections in seconds. `python -m bench.failover` measures its effect."""
 
     election_min: float = 0.5
     """A follower without contact to a leader for this long (up to `election_max`) asks whether it should
