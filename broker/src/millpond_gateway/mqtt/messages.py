@@ -113,7 +113,7 @@ class Message:
         its own clients. Only for messages with QoS 0.
         """
         self.after: Mark | None = None
-        """The message of the same publisher that other pools have to deliver before this one."""
+        """The message of the same publisher that subscribers must get before this one."""
         self._encoded: dict[tuple[Version, int, bool], tuple[bytes, bytes]] = {}
         """The cache of `encoded`, by version, QoS and retain flag."""
 

@@ -380,10 +380,8 @@ class SessionPool:
         """
         for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
             if (after := message.after) and after.place.isdigit():
-                partition = int(after.place)
-                if message.offset > batch.offsets[0] and not self._log.has_dispatched(
-                    partition, after.number
-                ):
+                partition, is_first = int(after.place), message.offset == batch.offsets[0]
+                if not (is_first or self._log.has_dispatched(partition, after.number)):
                     return message.offset
                 await self._log.wait_for_mark(partition, after.number)
             message.partition = message.offset = -1  # the message is not in the log
@@ -457,8 +455,7 @@ class SessionPool:
         # A pool without all rights writes QoS 0 to the log too, where the cluster accepts or refuses it.
         if not publish.qos and self.has_all_rights:
             message = Message.of(publish, client.id, now_ms())
-            if self._has_others or self._unannounced:
-                message.after = client.order.mark_for_live()
+            message.after = client.order.mark_for_live()
             if (mark := self._publish_live(message)) is not None:
                 client.order.record_forwarded(mark, message.at_ms)
             if not (is_bound or publish.retain):

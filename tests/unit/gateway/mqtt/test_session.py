@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.messages import Mark, Message
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
     Connect,
@@ -25,7 +25,7 @@ from millpond_gateway.mqtt.packets.codec import Reader
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.routing.routes import Routes
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
-from millpond_gateway.mqtt.sessions.outgoing import WAITING_MAX
+from millpond_gateway.mqtt.sessions.outgoing import WAITING_MAX, OutgoingMessage
 from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.mqtt.sessions.stored import (
     HeldSubscription,
@@ -270,6 +270,16 @@ def read_again(session: MqttSession, *messages: Message) -> list[Publish]:
     session.behind.clear()
     session.finish_replay()
     return taken(session)
+
+
+def test_held_back_messages_keep_their_place_among_replayed_ones_of_the_same_millisecond():
+    session = kept()
+    session.fall_behind([0])
+    for payload, logged_to in (b"2", 1), (b"4", 2):
+        live = message(-1, qos=0, payload=payload, after=Mark("0", logged_to))
+        assert session.outgoing.queue_in_order(OutgoingMessage(live, 0), is_behind=True)
+    sent = read_again(session, message(0, payload=b"1"), message(1, payload=b"3"))
+    assert [each.payload for each in sent] == [b"1", b"2", b"3", b"4"]
 
 
 def test_another_gateway_sends_again_what_is_not_acknowledged_mqtt_4_4_0_1():

@@ -6,7 +6,6 @@ acknowledges it. Each `session.MqttSession` has one `Outgoing`, which `connectio
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from dataclasses import dataclass
 from typing import Final
@@ -46,6 +45,14 @@ class OutgoingMessage:
     """Whether the log has lost the message's record, so that its offset may belong to another
     message by now.
     """
+
+
+def _precedes(live: Message, logged: Message) -> bool:
+    """Whether a message with QoS 0 was published before one in the log. Their timestamps can be equal."""
+    mark = live.after
+    if mark is not None and mark.place == str(logged.partition) and logged.offset < mark.number:
+        return False
+    return live.at_ms <= logged.at_ms
 
 
 class Outgoing:
@@ -117,9 +124,9 @@ class Outgoing:
             return False
         return True
 
-    def queue_held_back(self, until_ms: float = math.inf) -> None:
-        """Move to the queue those held-back messages with QoS 0 that were published up to this time."""
-        while self._held_back and self._held_back[0].message.at_ms <= until_ms:
+    def queue_held_back(self, before: Message | None = None) -> None:
+        """Queue the held-back messages with QoS 0 that precede a message from the log, or all of them."""
+        while self._held_back and (before is None or _precedes(self._held_back[0].message, before)):
             due = self._held_back.pop(0)
             self._held_back_bytes -= len(due.message.payload)
             self.add(due)

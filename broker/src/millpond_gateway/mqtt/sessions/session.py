@@ -258,7 +258,7 @@ class MqttSession:
         due = self._outgoing_for(message, wanted)
         if due is None or not due.qos:
             return
-        self.outgoing.queue_held_back(message.at_ms)
+        self.outgoing.queue_held_back(before=message)
         if (sent := self._resent.pop((partition, offset), None)) is not None:
             due.packet_id, due.is_duplicate = sent.packet_id, True  # [MQTT-4.4.0-1], [MQTT-3.3.1-1]
         self._queue(due)
