@@ -271,7 +271,7 @@ class Avro(_SchemaSerde[T]):
         self._parsed: dict[int, Any] = {}
         """The schemas to write with, by their ids."""
         self._ambiguous: dict[int, Type] = {}
-        """Those of them in which the class of a value has to select the branch of a union."""
+        """By id, the schemas with a union whose branch must be selected by the value's class."""
         self._readers: dict[int, Reader] = {}
         """The readers that decode values, by the id of the schema with which a value was written."""
 

@@ -13,10 +13,21 @@ from millpond.errors import OffsetOutOfRange
 RECORDS_MAX = 100_000  # from each partition in one commit, which limits memory
 
 
+def check_offsets_apply(table: DeltaTable, loaded_version: int | None) -> None:
+    """Exit if the table's offsets may not match its rows. The last run had loaded `loaded_version`."""
+    if "delta.setTransactionRetentionDuration" in table.metadata().configuration:
+        raise SystemExit("delta.setTransactionRetentionDuration expires the table's offsets; use a new table")
+    commits = [] if loaded_version is None else table.history(table.version() - loaded_version)
+    if any(commit.get("operation") == "RESTORE" for commit in commits):
+        raise SystemExit("the table was restored, which does not rewind its offsets; use a new table")
+
+
 def copy(
     client: millpond.sync.Client, topic: str, table: DeltaTable, ends: dict[TopicPartition, int]
 ) -> bool:
     """Append the next records before `ends` in one commit. Return False if there are none."""
+    loaded = Transaction(f"millpond/{topic}/version", table.version())
+    check_offsets_apply(table, table.transaction_version(loaded.app_id))
     topic_id = client.admin.describe_topic(topic).id
     identity = Transaction(f"millpond/{topic}/id", topic_id.int % 2**63)
     stored_id = table.transaction_version(identity.app_id)
@@ -38,7 +49,7 @@ def copy(
 
     # The commit fails if another run has changed these offsets since `table` was loaded.
     offsets = [Transaction(f"millpond/{topic}/{key.partition}", offset) for key, offset in reached.items()]
-    commit = CommitProperties(app_transactions=[identity, *offsets])
+    commit = CommitProperties(app_transactions=[identity, loaded, *offsets])
     write_deltalake(table, records, mode="append", commit_properties=commit)
     print(f"committed {len(records)} rows", flush=True)
     return True

@@ -47,6 +47,7 @@ def test_trim_names_priorities_dead_letters_and_scheduled_messages(cli: Cli) -> 
         "not trimmed: 101 scheduled messages",
     ]
     assert follow_advice(cli, *trim, "end") == []
+    assert follow_advice(cli, *trim, "-1d") == [], "trimmed topics cause no warning about incomplete reads"
 
 
 def test_purge_names_unmatched_dead_and_scheduled_messages(cli: Cli) -> None:

@@ -18,6 +18,7 @@ from tests.integration.manual.quickstart import ROOT, localhost
 from tests.support.load import Load
 
 SINK = ROOT / "docs/examples/delta-lake/sink.py"
+RETENTION = "delta.setTransactionRetentionDuration"
 
 
 def places_in(table) -> list[tuple[int, int]]:
@@ -79,3 +80,27 @@ def test_a_stale_run_a_gap_and_a_new_topic_add_no_rows(millpond_cluster, name, t
         with pytest.raises(SystemExit, match="recreated"):
             sink["main"]()
     assert places_in(table) == [(0, 0), (0, 1)]
+
+
+@pytest.mark.parametrize("change", ["restored", "expiring offsets"])
+def test_a_table_whose_offsets_may_not_match_its_rows_gets_no_more(
+    millpond_cluster, name, tmp_path, monkeypatch, change
+):
+    main, table = runpy.run_path(str(SINK))["main"], tmp_path / "table"
+    monkeypatch.setattr(sys, "argv", ["sink.py", name, str(table)])
+    with millpond_cluster.sync_client() as client, client.producer() as producer:
+        client.admin.create_topic(name, partitions=1)
+        for _ in range(3):
+            producer.send(name, b"v")
+            main()
+            DeltaTable(table).optimize.compact()  # other commits do not stop the sink
+        if change == "restored":
+            DeltaTable(table).restore(1)
+        else:
+            DeltaTable(table).alter.set_table_properties({RETENTION: "interval 1 day"})
+        DeltaTable(table).alter.set_table_description("a later commit")
+        before = places_in(table)
+        producer.send(name, b"v")
+        with pytest.raises(SystemExit):
+            main()
+    assert places_in(table) == before == [(0, 0), (0, 1), (0, 2)][: 1 if change == "restored" else 3]

@@ -41,9 +41,9 @@ _FOREIGN_NAMES: Final = {
 def check_options(
     owner: str, given: Iterable[str], known: Collection[str], advice: Mapping[str, str] | None = None
 ) -> None:
-    """Raise TypeError for an option that is not `known`. `owner` is such as "a task".
+    """Raise TypeError for an option that is not `known`.
 
-    `advice` has the owner's own explanations for some names.
+    `owner` starts the message, as in "a task". `advice` replaces the suggestion for some names.
     """
     for name in given:
         if name not in known:

@@ -23,11 +23,17 @@ from millpond._core.tolerance import FaultTolerance, fault_tolerance
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
+from millpond._transport.admin.offsets import (
+    OffsetAnswer,
+    OffsetQuestion,
+    check_partition,
+    list_offsets,
+    out_of_range,
+    warn_if_expired,
+)
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.beginnings import warn_if_expired
 from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
@@ -52,7 +58,6 @@ from millpond.wire.errors import (
     Forbidden,
     InvalidConfig,
     MillpondError,
-    OffsetOutOfRange,
     TopicExists,
     UnknownTopic,
 )
@@ -845,13 +850,7 @@ class Admin(
         questions = [OffsetQuestion(topic, it, uncommitted=True) for it in numbers]
         for key, log in sorted((await list_offsets(self._connection, questions, deadline)).items()):
             if offset > log.high_watermark:
-                raise OffsetOutOfRange(
-                    topic=key.topic,
-                    partition=key.partition,
-                    offset=offset,
-                    log_start=log.log_start,
-                    log_end=log.high_watermark,
-                )
+                raise out_of_range(key, offset, log.log_start, log.high_watermark)
 
     async def _offsets_at(
         self,

@@ -17,7 +17,13 @@ from millpond._core.queue_topics import dead_letter, dead_letters, owner_of, pla
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as group_calls
 from millpond._transport.admin import work as calls
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
+from millpond._transport.admin.offsets import (
+    OffsetAnswer,
+    OffsetQuestion,
+    check_partition,
+    list_offsets,
+    out_of_range,
+)
 from millpond._transport.admin.work import Listed
 from millpond.admin.groups import GroupAdmin
 from millpond.admin.queue_contents import BUFFER_BYTES, QueueContents, State, Stored
@@ -29,7 +35,6 @@ from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     Forbidden,
     InvalidRequest,
-    OffsetOutOfRange,
     OperationTimeout,
     UnknownGroup,
 )
@@ -237,13 +242,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         question = OffsetQuestion(view, key.partition, written=(offset,), uncommitted=True)
         log = (await list_offsets(self._connection, [question], deadline))[key]
         if not 0 <= offset < log.log_end:
-            raise OffsetOutOfRange(
-                topic=key.topic,
-                partition=key.partition,
-                offset=offset,
-                log_start=log.log_start,
-                log_end=log.log_end,
-            )
+            raise out_of_range(key, offset, log.log_start, log.log_end)
         # From here on, `place.log.high_watermark` is where readers stop: before any open transaction.
         readable = log.high_watermark if log.last_stable is None else log.last_stable
         place = _MessageLocation(key, offset, view, log._replace(high_watermark=readable))

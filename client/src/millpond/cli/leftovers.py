@@ -12,6 +12,7 @@ from millpond.cli.output import counted, say
 from millpond.errors import MillpondError
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.rate_topics import rate_topics_of
+from millpond.wire.timestamps import milliseconds
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -62,6 +63,7 @@ async def after_trim(
     A line suggests a command only if that deletes what the user has asked to delete in this topic.
     """
     from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
+    from millpond._transport.admin.offsets import OffsetQuestion, list_offsets  # noqa: PLC0415 - nor this
 
     until = "end" if isinstance(before, int) else before  # an offset means nothing in another topic
     suggests = partition is None and not isinstance(before, int) and not dry_run
@@ -70,10 +72,13 @@ async def after_trim(
     names = related_topics(topic, known)
     for root in rate_topics_of(topic, known):
         names += [root, *related_topics(root, known)]
+    timestamp = milliseconds(until) if isinstance(until, datetime) else None
     for name in names:
-        starts = await client.admin.list_offsets(name)
-        ends = await client.admin.list_offsets(name, at=until)
-        if (count := sum(ends.values()) - sum(starts.values())) > 0:
+        deadline = client.connection.deadline(None)
+        view = await client.connection.topic(name, deadline)
+        questions = [OffsetQuestion(view, number, timestamp) for number in range(len(view.partitions))]
+        logs = await list_offsets(client.connection, questions, deadline)
+        if (count := sum(log.of_time - log.log_start for log in logs.values())) > 0:
             what = counted(count, "dead letter" if name.endswith(DEAD_LETTERS) else "record")
             advice = f"; to delete: millpond topic trim {name} --before {position}{{b}}" if suggests else ""
             yield f"not trimmed: {what} in {name}{advice}"

@@ -96,10 +96,9 @@ def checked_offsets(name: str, offsets: Offsets, subscription: Subscription) -> 
     for key, offset in offsets.items():
         match key:
             case (str(topic), Integral() as partition) if subscription.matches(topic):
-                checked[TopicPartition(topic, int(partition))] = whole = checked_offset(
-                    offset, f"{name}[{key}]"
-                )
-                _check_position(f"{name}[{key}]", whole, ())
+                number = checked_offset(offset, f"{name}[{key}]")
+                _check_position(f"{name}[{key}]", number, ())
+                checked[TopicPartition(topic, int(partition))] = number
             case (str(topic), Integral()):
                 raise ValueError(f"{name} has offsets of topic {topic!r}, which this consumer does not read")
             case _:

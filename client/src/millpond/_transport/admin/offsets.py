@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.consumer.time_range import expired_warning
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -25,6 +27,7 @@ from millpond.wire.errors import (
 from millpond.wire.record import TopicPartition
 
 OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
+_log: Final = logging.getLogger("millpond")
 
 EPOCHS_SECONDS: Final = 1.0
 """How long `epochs_for` waits for a partition's leader. It is short, because the commit of offsets that wants
@@ -117,16 +120,23 @@ class OffsetAnswer(NamedTuple):
         return self.high_watermark if self.offset is None else self.offset
 
 
+def warn_if_expired(answers: Mapping[TopicPartition, OffsetAnswer]) -> None:
+    """Warn if records after the time that the leaders were asked for may have been deleted."""
+    if keys := [key for key, log in answers.items() if log.log_start >= log.of_time > 0]:
+        _log.warning("%s", expired_warning(keys))
+
+
+def out_of_range(key: TopicPartition, offset: int, log_start: int, log_end: int) -> OffsetOutOfRange:
+    """Return the error for an offset that is outside a partition's log."""
+    return OffsetOutOfRange(
+        topic=key.topic, partition=key.partition, offset=offset, log_start=log_start, log_end=log_end
+    )
+
+
 def check_within_log(key: TopicPartition, offset: int, log: OffsetAnswer) -> None:
     """Raise OffsetOutOfRange if an offset is past the end of the log."""
     if offset > log.log_end:
-        raise OffsetOutOfRange(
-            topic=key.topic,
-            partition=key.partition,
-            offset=offset,
-            log_start=log.log_start,
-            log_end=log.log_end,
-        )
+        raise out_of_range(key, offset, log.log_start, log.log_end)
 
 
 def leadership_of(log: OffsetAnswer) -> int | None:

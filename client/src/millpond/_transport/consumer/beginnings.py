@@ -17,9 +17,14 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Partition, Position
 from millpond._core.consumer.subscription import Start, start_in
-from millpond._core.consumer.time_range import expired_warning
 from millpond._core.mistaken_times import time_resembling
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
+from millpond._transport.admin.offsets import (
+    OffsetAnswer,
+    OffsetQuestion,
+    ask_leaders,
+    list_offsets,
+    warn_if_expired,
+)
 from millpond._transport.connection import Connection
 from millpond.wire.errors import InvalidRequest, MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
@@ -233,12 +238,6 @@ class Beginnings:
         if timestamp is not None:
             warn_if_expired(answers)
         return answers
-
-
-def warn_if_expired(answers: Mapping[TopicPartition, OffsetAnswer]) -> None:
-    """Warn if records after the time that the leaders were asked for may have been deleted."""
-    if keys := [key for key, log in answers.items() if log.log_start >= log.of_time > 0]:
-        _log.warning("%s", expired_warning(keys))
 
 
 def start_offset(start: Start, answer: OffsetAnswer | None) -> int:
