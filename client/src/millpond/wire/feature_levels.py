@@ -7,7 +7,7 @@ one. Add new constants at the end, with the value of `FEATURE_LEVEL` unless that
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 26
+FEATURE_LEVEL: Final = 27
 """The latest feature level that this version supports."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
