@@ -12,19 +12,20 @@ import (
 	"millpond.invalid/millpond/internal/pb"
 )
 
-// Consumer reads topics, alone or as a member of a group. One goroutine reads from it; any may close it.
+// Consumer reads topics with all their priorities, alone or as a member of a group. One goroutine reads from it; any may close it.
 //
 // The record that was returned last is in hand. It counts as finished when the next one is asked for, or
 // [Consumer.Commit] is called. So a record whose loop ends with break, return or a panic comes to the group
 // again.
 type Consumer struct {
 	linkOwner
-	topics   []string
-	group    string
-	isManual bool
-	session  time.Duration
-	start    start
-	close    func() error
+	topics    []string
+	group     string
+	isManual  bool
+	skipsGaps bool
+	session   time.Duration
+	start     start
+	close     func() error
 
 	err      *Error // it ends the reading for good
 	progress broadcast
@@ -51,16 +52,17 @@ type cursor struct {
 	id    partitionID
 	topic string
 	position
-	isPlaced  bool // it has a position
-	isReady   bool // it may be read: a group has stored where it began (rule G10)
-	isRevoked bool
-	isGone    bool
-	wasRead   bool     // a record was returned since the last mark
-	marked    position // what is to be committed
-	committed position
-	link      *fetchLink
-	handle    uint32
-	isSuspect bool // a batch at this offset was damaged once
+	isPlaced   bool // it has a position
+	isReady    bool // it may be read: a group has stored where it began (rule G10)
+	isFloating bool // it begins wherever the log does, so deleted records before it are no gap
+	isRevoked  bool
+	isGone     bool
+	wasRead    bool     // a record was returned since the last mark
+	marked     position // what is to be committed
+	committed  position
+	link       *fetchLink
+	handle     uint32
+	isSuspect  bool // a batch at this offset was damaged once
 	retrying
 }
 
@@ -81,6 +83,10 @@ func InGroup(name string) ConsumerOption {
 
 // ManualCommit leaves all commits to [Consumer.Commit].
 func ManualCommit() ConsumerOption { return func(c *Consumer) { c.isManual = true } }
+
+// SkipDeleted logs a warning and continues if retention has deleted unread records. Without it,
+// [Consumer.Next] returns [ErrOffsetOutOfRange]. Records that an operator has trimmed are always skipped.
+func SkipDeleted() ConsumerOption { return func(c *Consumer) { c.skipsGaps = true } }
 
 // SessionTimeout is the silence after which the group gives a member's partitions away. The default is 10 s.
 func SessionTimeout(timeout time.Duration) ConsumerOption {
@@ -129,18 +135,23 @@ func (c *Client) NewConsumer(
 	defer cancel()
 	k.client = c
 	for _, name := range topics {
-		topic, err := c.topic(ctx, name)
-		for n := 0; err == nil && (k.member == nil || k.start.atEnd) && n < len(topic.Partitions); n++ {
-			var at position
-			id := idOf(topic, n)
-			if at, err = k.beginning(ctx, id); k.member == nil {
-				k.cursors[id] = &cursor{id: id, position: at, isReady: true}
+		if _, err := c.topic(ctx, name); err != nil {
+			return nil, err
+		}
+	}
+	v := c.view.Load()
+	for _, name := range v.withPriorities(topics) {
+		for n := 0; (k.member == nil || k.start.atEnd) && n < len(v.topics[name].GetPartitions()); n++ {
+			id := idOf(v.topics[name], n)
+			at, err := k.beginning(ctx, id)
+			if err != nil {
+				return nil, err
+			}
+			if k.member == nil {
+				k.cursors[id] = &cursor{id: id, position: at, isReady: true, isFloating: k.start == start{}}
 			} else {
 				k.member.ends[id] = at
 			}
-		}
-		if err != nil {
-			return nil, err
 		}
 	}
 	k.init(c, "a consumer gets no records")

@@ -1,6 +1,7 @@
 package millpond
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -82,7 +83,7 @@ func (k *Consumer) followTopics(v *view) {
 			k.drop(c)
 		}
 	}
-	for _, name := range k.topics {
+	for _, name := range v.withPriorities(k.topics) {
 		for n := range v.topics[name].GetPartitions() {
 			if id := idOf(v.topics[name], n); k.cursors[id] == nil {
 				k.cursors[id] = &cursor{id: id, position: position{0, -1}, isReady: true}
@@ -225,7 +226,7 @@ func (k *Consumer) openNext() {
 			b.nextOffset,
 		)
 	}
-	k.current, c.isSuspect = opened{b, c}, false
+	k.current, c.isSuspect, c.isFloating = opened{b, c}, false, false
 	if first.link.request.CreditBytes += uint64(len(first.data) - len(rest)); len(rest) > 0 {
 		first.data = rest
 		return
@@ -247,7 +248,14 @@ func (k *Consumer) skip(c *cursor, end *pb.Fetched) {
 			return
 		}
 	}
-	if end.DivergedAt != nil || to-c.offset > end.HiddenOffsets {
+	isGap := end.DivergedAt == nil && !c.isFloating && to-c.offset > end.HiddenOffsets
+	if isGap && !end.IsTrimmed && !k.skipsGaps {
+		err := errorOf(end.Error)
+		err.Message += ". To skip the deleted records, " + k.gapRemedy(c)
+		k.fail(err)
+		return
+	}
+	if end.DivergedAt != nil || isGap {
 		k.client.log.Warn(
 			"millpond: "+why,
 			"topic",
@@ -261,4 +269,12 @@ func (k *Consumer) skip(c *cursor, end *pb.Fetched) {
 		)
 	}
 	c.offset = to // the epoch stays: it tells of a further loss before the next record
+}
+
+func (k *Consumer) gapRemedy(c *cursor) string {
+	if k.member == nil {
+		return "pass SkipDeleted()"
+	}
+	command := fmt.Sprintf("millpond group reset-offsets %q --topic %s --shift 0", k.group, c.topic)
+	return "stop the group's members and run: " + command
 }

@@ -4,8 +4,11 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
 	"maps"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -32,6 +35,8 @@ type member struct {
 	ends           map[partitionID]position // for FromEnd: those from before the join, since partitions may come later
 	dropped        map[partitionID]*cursor  // what it read when the group dropped it
 	markedAt       time.Time
+	subscribed     []string // the topics of this stream's last join
+	joinedIn       *view    // the view in which they were last compared
 
 	link      *link[pb.MemberRequest, pb.MemberResponse]
 	linkError *Error
@@ -157,15 +162,11 @@ func (m *member) attend() *Error {
 		m.link, m.hasAsked = nil, l.isOpen
 		l.cancel()
 	}()
-	host, _ := os.Hostname() // empty if it is unknown
-	_, err := m.ask(&pb.MemberRequest{Request: &pb.MemberRequest_Join{Join: &pb.JoinGroup{
-		Group: m.group, MemberId: m.id, Topics: m.topics, IsReturning: m.isReturning,
-		PreviousMemberId: m.previousID, SessionMs: proto.Uint32(uint32(m.session.Milliseconds())),
-		Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()),
-	}}})
+	m.joinedIn, m.subscribed = nil, nil
+	err := m.join()
 	for err == nil && !m.isLeaving {
 		m.heartbeat()
-		for _, duty := range []func() *Error{m.place, m.commit, m.confirm, m.checkLink} {
+		for _, duty := range []func() *Error{m.join, m.place, m.commit, m.confirm, m.checkLink} {
 			if err == nil {
 				err = duty()
 			}
@@ -180,6 +181,30 @@ func (m *member) attend() *Error {
 	if m.isLeaving && err != nil && err.Code == ErrUnknownMember {
 		return nil
 	}
+	return err
+}
+
+// join joins the group, and again when priority topics appear. The pattern only names the subscription, so
+// that the group reads those from their beginning (rule G10).
+func (m *member) join() *Error {
+	v := m.client.view.Load()
+	if v == m.joinedIn {
+		return nil
+	}
+	m.joinedIn = v
+	topics := v.withPriorities(m.topics)
+	if slices.Equal(topics, m.subscribed) {
+		return nil
+	}
+	m.subscribed = topics
+	names := strings.Join(slices.Compact(slices.Sorted(slices.Values(m.topics))), " ")
+	host, _ := os.Hostname() // empty if it is unknown
+	_, err := m.ask(&pb.MemberRequest{Request: &pb.MemberRequest_Join{Join: &pb.JoinGroup{
+		Group: m.group, MemberId: m.id, Topics: topics, IsReturning: m.isReturning,
+		Pattern: fmt.Sprintf("%x", sha256.Sum256([]byte(names))), MetadataVersion: v.version,
+		PreviousMemberId: m.previousID, SessionMs: proto.Uint32(uint32(m.session.Milliseconds())),
+		Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()),
+	}}})
 	return err
 }
 
@@ -363,6 +388,7 @@ func (m *member) placeAtStart(ctx context.Context, c *cursor) (err error) {
 	}
 	if err == nil {
 		c.position, c.marked, c.committed, c.isPlaced = at, at, position{-1, -1}, true
+		c.isFloating = m.start == start{}
 	}
 	return err
 }

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"golang.org/x/crypto/blake2b"
@@ -114,6 +115,23 @@ func (v *view) tier(owner string, priority Priority) *pb.Topic {
 		return nil
 	}
 	return topic
+}
+
+// withPriorities returns these topics and their priority topics, sorted. For "emails.dlq", those are the dead
+// letters of the other priorities.
+func (v *view) withPriorities(topics []string) []string {
+	names := slices.Clone(topics)
+	for _, topic := range topics {
+		owner := strings.TrimSuffix(topic, ".dlq")
+		for _, priority := range priorities {
+			name := priority.topic(owner) + topic[len(owner):]
+			if v.tier(owner, priority) != nil && v.topics[name] != nil {
+				names = append(names, name)
+			}
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 func isCompanion(id, owner []byte) bool {

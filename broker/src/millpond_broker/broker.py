@@ -846,6 +846,10 @@ class Broker:
         """
         return self._running_replicas().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
+    async def end_of_earlier(self, topic_id: bytes, number: int, timestamp: int) -> int:
+        """Return an offset from which no record is older than `timestamp`. Raises as `offsets`."""
+        return await self._running_replicas().find(topic_id, number).end_of_earlier(timestamp)
+
     async def preload(self, topic_id: bytes, number: int, timestamp: int | None, offset: int | None) -> None:
         """Load into the page cache what `offsets` reads for `timestamp`, and a `counter` for `offset`, so
         that neither waits for the disk. Raises as `counter`.

@@ -62,7 +62,8 @@ class TableReader(Consumer[Any, Any]):
     """
 
     def __init__(self, connection: Connection, topic: TopicView) -> None:
-        super().__init__(connection, topic.name)
+        super().__init__(connection, topic.name, on_gap="warn")
+        self._subscription = self._subscription._replace(has_priorities=False)
         self.topic_id: Final = topic.topic_id
         self.log_starts: dict[int, int] = {}
         """The highest log start that leaders have reported, by partition. Each change replaces the

@@ -19,6 +19,7 @@ from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.queue_settings import QUEUE_SETTINGS
+from millpond._core.queue_topics import with_priorities
 from millpond._core.tolerance import FaultTolerance, fault_tolerance
 from millpond._jobs.status import JobInfo, View
 from millpond._streams.listening import listening_socket, unmapped
@@ -166,6 +167,7 @@ __all__ = [
     "unmapped",
     "view_of",
     "why_clients_refuse",
+    "with_priorities",
     "without_secrets",
 ]
 

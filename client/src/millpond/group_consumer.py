@@ -18,14 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import sys
 import time
 import uuid
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
 from typing import Any, Final, Literal, TypeVar
 
 from millpond._background import Tasks
@@ -49,7 +47,7 @@ from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.mistaken_times import checked_offset
 from millpond._core.retry import Deadline
 from millpond._transactions.offsets import ConsumerPart
-from millpond._transactions.parts import AnyProducer, HasPart, ProducerPart, part_of, parts_in
+from millpond._transactions.parts import AnyProducer, HasPart, part_of
 from millpond._transport.admin.offsets import epochs_for, past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
@@ -105,7 +103,6 @@ class _LeaveGroupAtExit:
 
     async def deliver(self, timeout: float) -> None:
         """Commit the finished records, and leave the group."""
-        part_of(self._consumer).binding.ends(getattr(sys, "last_value", None))
         await self._consumer.close(timeout)
 
 
@@ -159,7 +156,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._callbacks = Callbacks(on_assign, on_revoke, on_lost)
         super().__init__(connection, *topics, **options)
         self._has_group = True
-        self._group = group
+        self._group = self._fetcher.group = group
         self._commit_interval = commit_interval
         self._tasks = Tasks("consumer")
         self._member = Member(
@@ -184,10 +181,6 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._create_components(is_auto=self._commits_automatically)
 
     def _create_components(self, *, is_auto: bool) -> None:
-        connection = self._connection
-        opens_before = self._connection.transactional_opens
-        had_producer = any(part.transactional for part in parts_in(connection, ProducerPart))
-        had_producer |= any(part.transactional for part in parts_in(connection, ConsumerPart))
         self._assignment = Assignment(self._member, self._fetcher, self._record_reader, self._interrupt)
         self._reading_task = ReadingTask(self._group, self._put_back, self._interrupt)
         self._binding = Binding(
@@ -196,7 +189,6 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._assignment,
             self._reading_task,
             is_auto=is_auto,
-            may_transact=lambda: had_producer or connection.transactional_opens > opens_before,
             changed=self._wake_all,
         )
         self._part = ConsumerPart(
@@ -280,23 +272,6 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         if wanted:  # so that a program can look at its partitions, and seek
             await self._wait_for(lambda: bool(self._assignment.reading), FIRST_SECONDS)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        is_normal_exit = kind is None and not self._closed
-        if is_normal_exit and self._reading_task.has_finished:
-            has_lapsed = self._is_fenced() or self._assignment.has_dropped_in_hand
-            self._assignment.asked()  # the current records count as finished, too
-            self._begin_postponed()
-            if has_lapsed and self._binding.is_auto:
-                # Records finished after the session expired can be committed once the consumer has rejoined.
-                await self._wait_for(
-                    lambda: not (self._is_fenced() or self._assignment.has_dropped), LEAVE_SECONDS
-                )
-        elif kind is not None and not self._closed:
-            self._binding.ends(error)
-        await self.close()
-
     async def _wait_for(self, condition: Callable[[], bool], seconds: float) -> None:
         """Wait up to `seconds` for a condition that depends on the group."""
         with suppress(TimeoutError):
@@ -308,9 +283,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def close(self, timeout: Duration | None = None) -> None:
         """Commit processed records, leave the group and stop the consumer's background work.
 
-        Closing commits only with `commit="auto"`. A record counts as processed once you ask for the next one.
-        Exiting an `async with` block without an exception also counts the records returned last, unless
-        another asyncio task received them and is still running or was cancelled. A second call only waits for
+        Closing commits only with `commit="auto"`. A record counts as processed once you ask for the next one,
+        so call `commit` first if you have finished the records returned last. A second call only waits for
         the first to finish.
 
         Args:
@@ -322,7 +296,6 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         began = self._now()
         try:
             if not (self._closed or self._releaser.is_closing):
-                self._binding.ends()
                 await self._releaser.close(timeout, is_fenced=self._is_fenced())
         finally:
             self._binding.closed()
@@ -362,8 +335,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     # --- the assignment --------------------------------------------------------------------------------
 
     def _follow(self, view: ClusterView) -> None:
-        """Subscribe to what a pattern matches now. The group assigns new partitions by itself."""
-        self._check_subscription(self._subscription)
+        """Subscribe to the topics that are included now. The group assigns new partitions by itself."""
         self._allow_holes(view)
         self._missing = frozenset(name for name in self._subscription.topics if name not in view.topics)
         self._member.subscribe(subscribed(view, self._subscription))
@@ -575,8 +547,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def _commit_regularly(self) -> None:
         while True:
             await asyncio.sleep(seconds_to_commit(self._commit_interval, time.time()))
-            is_due = self._binding.commits_by_itself()
-            if is_due and self._assignment.commit_finished(self._log_commit_error, may_wait=True):
+            if self._binding.is_auto and self._assignment.commit_finished(
+                self._log_commit_error, may_wait=True
+            ):
                 self._membership.wake()
 
     def _log_commit_error(self, error: MillpondError | None) -> None:
@@ -607,6 +580,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     @property
     def finished(self) -> bool:
         """Whether the group has read up to `stop` and this consumer has no unprocessed records."""
+        if self._binding.is_auto and self._assignment.has_in_hand:
+            return False  # a loop that polls until the end must ask once more, which finishes those records
         return self._group_end.is_reached and self._record_reader.finished and not self._cut_short
 
     async def _fetch_for_program(
@@ -827,7 +802,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             topic: The name of a topic that this consumer reads.
             partition: The partition number.
             **where: The following options, passed by keyword.
-            offset: The offset of the next record to read. If retention has deleted it, `on_gap` applies. An
+            offset: The offset of the next record to read. If it was deleted, `on_gap` applies. An
                 offset past the end means the end.
             timestamp: The time to read from, as milliseconds since the Unix epoch (UTC) or a timezone-aware
                 datetime. A time after the last record means the end.

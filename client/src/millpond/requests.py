@@ -147,7 +147,12 @@ class Requests:
         led = [each.partition for each in topic.partitions if each.leader is not None]
         number = random.choice(led or range(len(topic.partitions)))  # noqa: S311 - spreads askers, guards nothing
         replies: Consumer[bytes | None, bytes | None] = Consumer(
-            self._connection, REPLIES, partitions=[number], start="end", trouble_timeout=math.inf
+            self._connection,
+            REPLIES,
+            partitions=[number],
+            start="end",
+            on_gap="warn",
+            trouble_timeout=math.inf,
         )
         await replies
         self._address = f"{REPLIES}/{number}".encode()

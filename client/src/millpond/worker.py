@@ -17,7 +17,6 @@ from contextlib import suppress
 from typing import Final, Generic, Literal, TypedDict, TypeVar, Unpack
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.consumer.subscription import Subscription
 from millpond._core.priorities import Priorities, weights_of
 from millpond._core.serdes import Deserializer
 from millpond._core.worker.messages import Message, Settlement
@@ -35,7 +34,6 @@ from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import WorkerOptions
 from millpond.producer import Producer
-from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.durations import Duration, Retries, in_seconds, waits_of
 from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.wire.fair import checked_fair
@@ -172,8 +170,6 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             await catch_up(self._connection, deadline)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
-        letters = tuple(topic for topic in self._topics if topic.endswith(DEAD_LETTERS))
-        self._connection.warn_of_hidden_topics(self._group, Subscription(letters))
         # Older brokers cannot store where a group starts. They get the end offsets with each subscription.
         sends_end_offsets = False
         if self._begins_at_end:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from millpond.wire.companions import PRIORITIES, companion, companion_id
 from millpond.wire.feature_levels import LAG_LEVEL
 from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond.wire.uptime import DAY_MS
@@ -425,13 +426,16 @@ def _question(partition: Partition, position: StoredPosition) -> ReadPosition:
 def _read_positions(group: Group, topics: Topics) -> dict[Partition, StoredPosition]:
     """Return the position in each partition of the topics that the group reads; 0 where it has none.
 
-    A group without members counts as reading all topics in which it has positions. For a group with members,
-    the topics that all of them have left are omitted.
+    A group without members counts as reading all topics in which it has positions, with their priorities.
+    For a group with members, the topics that all of them have left are omitted.
     """
     read: dict[Partition, StoredPosition] = {}
     held_topic_ids = {topic_id for topic_id, _ in group.held}
     subscribed_names = {name for member in group.members.values() for name in group.topics_of(member)}
-    for topic_id in held_topic_ids | group.positions.keys():
+    topic_ids = held_topic_ids | group.positions.keys()
+    if not group.members:
+        topic_ids |= {it for topic_id in topic_ids for it in _priority_topic_ids(topic_id, topics)}
+    for topic_id in topic_ids:
         positions = group.positions.get(topic_id, {})
         name, partitions = topics.by_id.get(topic_id, ("", 0))
         is_read_now = name in subscribed_names or topic_id in held_topic_ids
@@ -440,3 +444,12 @@ def _read_positions(group: Group, topics: Topics) -> dict[Partition, StoredPosit
         for number in range(partitions):
             read[topic_id, number] = positions.get(number, _AT_START)
     return read
+
+
+def _priority_topic_ids(topic_id: str, topics: Topics) -> Iterator[str]:
+    name, _ = topics.by_id.get(topic_id, ("", 0))
+    for priority in PRIORITIES:
+        if (topic := topics.by_name.get(companion(name, priority))) is not None:
+            candidate_id = bytes.fromhex(topic.topic_id)
+            if companion_id(candidate_id, bytes.fromhex(topic_id)) == candidate_id:
+                yield topic.topic_id

@@ -33,6 +33,20 @@ def trim(partition: Partition, before_offset: int) -> int:
     Raises OffsetOutOfRange, StorageFailed, StorageFull, InvalidRequest with a key index (rule K6), and the
     errors of `Partition.leading`.
     """
+    before_offset = trim_end(partition, before_offset)
+    log, _ = partition.leading()
+    old_start = log.log_start
+    # With flush=interval, the high watermark may exceed the durable end, and only durable records can be
+    # trimmed.
+    log.trim(min(before_offset, log.durable_end))
+    _report_deletion(partition, log, old_start, "trim")
+    partition.damage.forget_losses_before(before_offset)
+    partition.advance()
+    return log.log_start
+
+
+def trim_end(partition: Partition, before_offset: int) -> int:
+    """Return how far `trim` would go, or raise why it would be rejected."""
     log, leader = partition.leading()
     name = partition.name
     if partition.keys is not None and before_offset > log.log_start:
@@ -45,15 +59,7 @@ def trim(partition: Partition, before_offset: int) -> int:
             log_start=log.log_start,
             log_end=leader.high_watermark,
         )
-    before_offset = min(before_offset, partition.stable_end)
-    old_start = log.log_start
-    # With flush=interval, the high watermark may exceed the durable end, and only durable records can be
-    # trimmed.
-    log.trim(min(before_offset, log.durable_end))
-    _report_deletion(partition, log, old_start, "trim")
-    partition.damage.forget_losses_before(before_offset)
-    partition.advance()
-    return log.log_start
+    return min(before_offset, partition.stable_end)
 
 
 def trim_mirrored(partition: Partition, before_offset: int) -> None:

@@ -249,7 +249,20 @@ class Preloader:
         if (cold := self._run_probe(probe)) is None:
             return False
         done = asyncio.Event()
-        job = partial(self._load, cold, probe, done.set)
+        await self._wait_for_job(partial(self._load, cold, probe, done.set), done)
+        return True
+
+    async def run_in_turn(self, read: Callable[[], None]) -> None:
+        """Run a read in another thread, in its turn among the cold reads. Raises as `wait`."""
+        done = asyncio.Event()
+
+        async def job(disk: Blocking) -> None:
+            await disk.run(read)
+            done.set()
+
+        await self._wait_for_job(job, done)
+
+    async def _wait_for_job(self, job: Job, done: asyncio.Event) -> None:
         self._reads.add(job)
         try:
             async with asyncio.timeout(WAIT_SECONDS_MAX):
@@ -260,7 +273,6 @@ class Preloader:
             ) from None
         finally:
             self._reads.discard(job)
-        return True
 
     def _on_loaded(self, offset: int, bytes_max: int) -> None:
         self._loaded[offset] = _Loaded(bytes_max, self._now())

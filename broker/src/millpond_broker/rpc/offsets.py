@@ -83,6 +83,9 @@ class OffsetService:
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
             key = query.topic_id, query.partition
+            end_of_earlier = None
+            if query.HasField("earlier_than"):
+                end_of_earlier = await self._broker.end_of_earlier(*key, query.earlier_than)
             next_offset = self._next_offset_of(query)
             await self._broker.preload(*key, timestamp, next_offset)
             next_offset = self._next_offset_of(query)  # the wait may have outlasted a leadership
@@ -126,6 +129,7 @@ class OffsetService:
             next_record=next_record,
             size_bytes=size_bytes,
             epochs=epochs,
+            end_of_earlier=end_of_earlier,
             diverged_at=None if next_offset == query.next_offset else next_offset,
         )
 

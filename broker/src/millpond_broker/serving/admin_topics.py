@@ -17,10 +17,12 @@ from millpond.wire.errors import (
     BrokerNotReady,
     InvalidConfig,
     InvalidRequest,
+    MillpondError,
     NotEnoughBrokers,
     OperationTimeout,
     UnknownTopic,
 )
+from millpond.wire.feature_levels import TRIMS_LEVEL
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
@@ -31,6 +33,7 @@ from millpond_broker.core.metadata.commands import (
     Command,
     CreateTopic,
     DeleteTopic,
+    RecordTrim,
     SetTopicConfig,
 )
 from millpond_broker.core.metadata.queues import check_no_queue
@@ -61,6 +64,8 @@ had failed.
 TRIM_SECONDS_MAX: Final = 5.0
 """How long to wait, beyond flush_interval_ms, for the in-sync replicas to trim their logs: a replica trims
 only what it has synced. A failed replica has left the ISR by then, because a session lasts 3 s."""
+RECORD_TRIM_SECONDS_MAX: Final = 2.0
+"""How long a trim waits for the controller."""
 
 
 class Topics:
@@ -265,9 +270,15 @@ class Topics:
         partitions = {number: self._local.find(topic_id, number) for number in before}
         if is_internal(topic_id):
             return _accept_losses(topic_id, partitions, before)
+        # Readers must not find the records gone before the trim is recorded.
+        ends = {
+            number: deletion.trim_end(partition, before[number]) for number, partition in partitions.items()
+        }
+        await self._record_trim(topic_id, ends)
         starts = {
             number: deletion.trim(partition, before[number]) for number, partition in partitions.items()
         }
+        await self._record_trim(topic_id, {number: min(before[number], starts[number]) for number in starts})
         seconds = TRIM_SECONDS_MAX + max(
             [partition.options.unsynced_seconds_max for partition in partitions.values()], default=0
         )
@@ -278,6 +289,21 @@ class Topics:
         except TimeoutError:
             raise OperationTimeout(what="trimming on every replica", timeout=seconds) from None
         return starts
+
+    async def _record_trim(self, topic_id: bytes, ends: Mapping[int, int]) -> None:
+        """Store a trim in the metadata, so that groups continue after it (rule G11).
+
+        A trim must also free a disk that is too full for that. Groups then raise, as for retention.
+        """
+        image = self._metadata.image
+        if image.feature_level < TRIMS_LEVEL or topic_id not in image.topics:
+            return
+        recorded = image.topics[topic_id].trimmed_to
+        if raised := tuple((number, end) for number, end in ends.items() if end > recorded.get(number, 0)):
+            with suppress(MillpondError, TimeoutError):
+                async with asyncio.timeout(RECORD_TRIM_SECONDS_MAX):
+                    await self._metadata.propose(RecordTrim(topic_id, raised))
+                    await self._local.reached(self._metadata.image.version)
 
     def replica_ends(self, topic_id: bytes, number: int) -> dict[int, int]:
         """Return each replica's end offset by broker id, for a partition that this broker leads."""

@@ -89,6 +89,8 @@ class Fetched:
     """With OffsetOutOfRange: how many offsets between the subscription's and the log start held no
     records.
     """
+    is_trimmed: bool = False
+    """With OffsetOutOfRange: whether an operator has trimmed the log up to its start (rule G11)."""
     ends: Ends | None = None
     """Set only for a subscription that reads batches as they are stored. So is `aborted`."""
     aborted: tuple[int, ...] = ()
@@ -340,8 +342,10 @@ class FetchSession:
         partition = subscription.partition
         count_hidden_offsets = hidden_offset_counter(partition)
         hidden = count_hidden_offsets(error.offset, error.log_start)
-        epoch = partition.epoch_at_log_start()
-        self._end_with(Fetched(subscription.handle, error=error, hidden_offsets=hidden, leader_epoch=epoch))
+        last = Fetched(subscription.handle, error=error, hidden_offsets=hidden)
+        last.leader_epoch = partition.epoch_at_log_start()
+        last.is_trimmed = error.log_start <= self._partitions.trimmed_to(partition)
+        self._end_with(last)
 
     def _end_with(self, last: Fetched) -> None:
         self.stop(last.handle)

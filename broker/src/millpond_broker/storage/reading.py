@@ -141,9 +141,10 @@ class LogReader:
         except OSError as error:
             raise StorageFailed(path=str(self._health.directory), reason=str(error)) from error
 
-    def find_time(self, timestamp: int, below: int | None) -> tuple[int, int] | None:
-        """Return (offset, timestamp) of the first record at or after `timestamp`, as `Log.find_time`."""
+    def find_time(self, timestamp: int, below: int | None, start: int = 0) -> tuple[int, int] | None:
+        """As `Log.find_time`, among the records from offset `start` on."""
         _, log_start, _, served_end = self._readable()
+        log_start = max(log_start, start)
         if below is None or below > served_end:
             below = served_end
         try:

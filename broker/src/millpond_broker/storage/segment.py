@@ -13,8 +13,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from millpond.wire.batch import TIMESTAMP_MAX_MS
 from millpond.wire.compacted import NO_TIME_MS
 from millpond.wire.header import BatchHeader
 from millpond_broker.storage import preallocation
@@ -90,6 +91,17 @@ def _first_timestamp_of(header: BatchHeader) -> int:
     return min(header.base_timestamp, header.max_timestamp)
 
 
+class TimeOrder(NamedTuple):
+    """The timestamps of a segment's records before a position, and before the offset there."""
+
+    position: int = 0
+    next_offset: int = 0
+    earliest_ms: int = TIMESTAMP_MAX_MS
+    latest_ms: int = -TIMESTAMP_MAX_MS
+    lateness_ms: int = 0
+    """The most by which a record's timestamp precedes that of a record before it. 0 if they are in order."""
+
+
 class Segment:
     """One segment file with its indexes.
 
@@ -121,6 +133,8 @@ class Segment:
         """Whether `rest` has closed the file. The next `open` then checks that it has the same size."""
         self._first_timestamp: int | None = None
         """None until it is read. NO_TIME_MS if the batch that was read has no records."""
+        self.time_order = TimeOrder()
+        """What `time_order.TimeScan` has read so far. A truncation replaces it."""
         self._reset_indexes()
 
     @classmethod
@@ -573,6 +587,7 @@ class Segment:
         Nothing after `end` is read, since a failed disk may return anything there.
         """
         position = self._position_of(end)
+        self.time_order = TimeOrder()
         self.remove_indexes()
         self._files.sync_directory(self.path.parent)
         self.truncate(position)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -24,13 +25,23 @@ import msgspec
 import millpond
 from millpond import Consumer, TopicPartition
 from millpond.errors import InvalidRequest
-from millpond.gateways import MARK_MIN, TopicView, lineage_of, position_epoch, topic_mark_of, view_of
+from millpond.gateways import (
+    MARK_MIN,
+    PRIORITIES,
+    TopicView,
+    lineage_of,
+    position_epoch,
+    topic_mark_of,
+    view_of,
+)
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import Offsets, decode_opaque, flatten_offsets
 from millpond_gateway.http.readers import AnyRecord
 
 DIGITS_MAX: Final = 18
 """Numbers of this length fit into 64 bits."""
+PRIORITY_STEP: Final = 10_000
+"""An event id numbers the partitions of each priority topic from a multiple of this. No topic has more."""
 
 
 class Position(NamedTuple):
@@ -55,7 +66,9 @@ class EventId(NamedTuple):
     topic_mark: int | None
     """The mark of the stream's topic. None in the ids of older gateways."""
     positions: dict[int, Position]
-    """The position in each partition, by the partition's number."""
+    """The position in each partition, by its `stream_number`."""
+    priority_marks: Mapping[int, int] = MappingProxyType({})
+    """The mark of each priority topic, by the `stream_number` of its partition 0."""
 
 
 class Done(NamedTuple):
@@ -159,11 +172,19 @@ def leader_epoch_of(client: millpond.Client, key: TopicPartition) -> int:
     return topic.partitions[key.partition].leader_epoch
 
 
+def stream_number(topic: str, key: TopicPartition) -> int:
+    """Return the number by which a stream of `topic` names one of its partitions, or one of a priority."""
+    if key.topic == topic:
+        return key.partition
+    priority = key.topic.removesuffix(".dlq").rpartition(".")[2]
+    return (1 + list[str](PRIORITIES).index(priority)) * PRIORITY_STEP + key.partition
+
+
 def encode_event_id(event_id: EventId) -> bytes:
     """Encode the id of an event."""
-    entries = []
+    entries = [b"%d:%d" % each for each in event_id.priority_marks.items()]
     if event_id.topic_mark is not None:
-        first_partition = next(iter(event_id.positions))
+        first_partition = min(event_id.positions)
         entries.append(b"%d:%d" % (first_partition, event_id.topic_mark))
     for partition, (offset, epoch) in event_id.positions.items():
         if epoch is not None:
@@ -182,13 +203,16 @@ def parse_event_id(text: str) -> EventId:
         numbers.setdefault(int(partition), []).append(int(number))
     topic_mark = None
     positions = {}
+    priority_marks = {}
     for index, (*before_offset, offset) in numbers.items():
         has_mark = bool(before_offset) and before_offset[0] >= MARK_MIN
-        if has_mark:
+        if has_mark and index >= PRIORITY_STEP:
+            priority_marks[index] = before_offset.pop(0)
+        elif has_mark:
             topic_mark = before_offset.pop(0)
         epoch = before_offset[-1] if before_offset else None
         positions[index] = Position(offset, epoch)
-    return EventId(topic_mark, positions)
+    return EventId(topic_mark, positions, priority_marks)
 
 
 def encode_done(done: Done) -> str:

@@ -307,7 +307,10 @@ type Fetched struct {
 	// In a leader's first response to a subscription: the leader epoch to store with the requested offset, for
 	// a client that has none yet. Absent if that offset is not committed. With an error reporting that the log
 	// starts after the requested offset: the leader epoch to store with the log start.
-	LeaderEpoch   *int32 `protobuf:"varint,11,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	LeaderEpoch *int32 `protobuf:"varint,11,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	// With an error reporting that the log starts after the requested offset: whether an operator has trimmed
+	// the log up to its start. If not, retention has deleted records.
+	IsTrimmed     bool `protobuf:"varint,12,opt,name=is_trimmed,json=isTrimmed,proto3" json:"is_trimmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -419,6 +422,13 @@ func (x *Fetched) GetLeaderEpoch() int32 {
 	return 0
 }
 
+func (x *Fetched) GetIsTrimmed() bool {
+	if x != nil {
+		return x.IsTrimmed
+	}
+	return false
+}
+
 type PartitionEnds struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	LastStableOffset int64                  `protobuf:"varint,1,opt,name=last_stable_offset,json=lastStableOffset,proto3" json:"last_stable_offset,omitempty"`
@@ -498,7 +508,7 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\rFetchResponse\x12.\n" +
 	"\afetched\x18\x01 \x03(\v2\x14.millpond.v1.FetchedR\afetched\x12\x12\n" +
 	"\x04pong\x18\x02 \x01(\x04R\x04pong\x12(\n" +
-	"\x10credit_bytes_max\x18\x03 \x01(\x04R\x0ecreditBytesMax\"\xb2\x03\n" +
+	"\x10credit_bytes_max\x18\x03 \x01(\x04R\x0ecreditBytesMax\"\xd1\x03\n" +
 	"\aFetched\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\rR\x06handle\x12\x18\n" +
 	"\abatches\x18\x02 \x01(\fR\abatches\x12%\n" +
@@ -512,7 +522,9 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\x04ends\x18\t \x01(\v2\x1a.millpond.v1.PartitionEndsR\x04ends\x12\x18\n" +
 	"\aaborted\x18\n" +
 	" \x03(\x03R\aaborted\x12&\n" +
-	"\fleader_epoch\x18\v \x01(\x05H\x01R\vleaderEpoch\x88\x01\x01B\x0e\n" +
+	"\fleader_epoch\x18\v \x01(\x05H\x01R\vleaderEpoch\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"is_trimmed\x18\f \x01(\bR\tisTrimmedB\x0e\n" +
 	"\f_diverged_atB\x0f\n" +
 	"\r_leader_epoch\"d\n" +
 	"\rPartitionEnds\x12,\n" +

@@ -90,7 +90,9 @@ type OffsetQuery struct {
 	WithSize bool `protobuf:"varint,9,opt,name=with_size,json=withSize,proto3" json:"with_size,omitempty"`
 	// The leader epoch stored with `next_offset`. If the log has since lost records before `next_offset`, the
 	// response has `diverged_at`, and counts from there. Older brokers ignore this.
-	LeaderEpoch   *int32 `protobuf:"varint,10,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	LeaderEpoch *int32 `protobuf:"varint,10,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	// Milliseconds UTC. Also return `end_of_earlier` for this time.
+	EarlierThan   *int64 `protobuf:"varint,11,opt,name=earlier_than,json=earlierThan,proto3,oneof" json:"earlier_than,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -195,6 +197,13 @@ func (x *OffsetQuery) GetLeaderEpoch() int32 {
 	return 0
 }
 
+func (x *OffsetQuery) GetEarlierThan() int64 {
+	if x != nil && x.EarlierThan != nil {
+		return *x.EarlierThan
+	}
+	return 0
+}
+
 type ListOffsetsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per query, in request order.
@@ -284,7 +293,10 @@ type PartitionOffsets struct {
 	Epochs map[int64]int32 `protobuf:"bytes,14,rep,name=epochs,proto3" json:"epochs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Set if the log has lost records that preceded next_offset in the query's leader_epoch: the offset at
 	// which the loss starts.
-	DivergedAt    *int64 `protobuf:"varint,15,opt,name=diverged_at,json=divergedAt,proto3,oneof" json:"diverged_at,omitempty"`
+	DivergedAt *int64 `protobuf:"varint,15,opt,name=diverged_at,json=divergedAt,proto3,oneof" json:"diverged_at,omitempty"`
+	// No record from this offset on, of those that were committed when the query arrived, has a timestamp before
+	// its `earlier_than`. The first such query can take long; if it times out, the next one continues its work.
+	EndOfEarlier  *int64 `protobuf:"varint,16,opt,name=end_of_earlier,json=endOfEarlier,proto3,oneof" json:"end_of_earlier,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -424,6 +436,13 @@ func (x *PartitionOffsets) GetDivergedAt() int64 {
 	return 0
 }
 
+func (x *PartitionOffsets) GetEndOfEarlier() int64 {
+	if x != nil && x.EndOfEarlier != nil {
+		return *x.EndOfEarlier
+	}
+	return 0
+}
+
 // Leaders keep these timings for the most recent batches that they accepted from producers.
 type WrittenTimes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -494,7 +513,7 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\n" +
 	"\x19millpond/v1/offsets.proto\x12\vmillpond.v1\x1a\x18millpond/v1/errors.proto\"H\n" +
 	"\x12ListOffsetsRequest\x122\n" +
-	"\aqueries\x18\x01 \x03(\v2\x18.millpond.v1.OffsetQueryR\aqueries\"\x89\x03\n" +
+	"\aqueries\x18\x01 \x03(\v2\x18.millpond.v1.OffsetQueryR\aqueries\"\xc2\x03\n" +
 	"\vOffsetQuery\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12!\n" +
@@ -507,15 +526,17 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\x05shift\x18\b \x01(\x03H\x02R\x05shift\x88\x01\x01\x12\x1b\n" +
 	"\twith_size\x18\t \x01(\bR\bwithSize\x12&\n" +
 	"\fleader_epoch\x18\n" +
-	" \x01(\x05H\x03R\vleaderEpoch\x88\x01\x01B\f\n" +
+	" \x01(\x05H\x03R\vleaderEpoch\x88\x01\x01\x12&\n" +
+	"\fearlier_than\x18\v \x01(\x03H\x04R\vearlierThan\x88\x01\x01B\f\n" +
 	"\n" +
 	"_timestampB\x0e\n" +
 	"\f_next_offsetB\b\n" +
 	"\x06_shiftB\x0f\n" +
-	"\r_leader_epoch\"u\n" +
+	"\r_leader_epochB\x0f\n" +
+	"\r_earlier_than\"u\n" +
 	"\x13ListOffsetsResponse\x127\n" +
 	"\aoffsets\x18\x01 \x03(\v2\x1d.millpond.v1.PartitionOffsetsR\aoffsets\x12%\n" +
-	"\fbroker_start\x18\x02 \x01(\x06B\x020\x01R\vbrokerStart\"\xfa\x06\n" +
+	"\fbroker_start\x18\x02 \x01(\x06B\x020\x01R\vbrokerStart\"\xb8\a\n" +
 	"\x10PartitionOffsets\x12\x1b\n" +
 	"\tlog_start\x18\x01 \x01(\x03R\blogStart\x12%\n" +
 	"\x0ehigh_watermark\x18\x02 \x01(\x03R\rhighWatermark\x12\x17\n" +
@@ -537,7 +558,8 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"size_bytes\x18\r \x01(\x03H\x05R\tsizeBytes\x88\x01\x01\x12A\n" +
 	"\x06epochs\x18\x0e \x03(\v2).millpond.v1.PartitionOffsets.EpochsEntryR\x06epochs\x12$\n" +
 	"\vdiverged_at\x18\x0f \x01(\x03H\x06R\n" +
-	"divergedAt\x88\x01\x01\x1a>\n" +
+	"divergedAt\x88\x01\x01\x12)\n" +
+	"\x0eend_of_earlier\x18\x10 \x01(\x03H\aR\fendOfEarlier\x88\x01\x01\x1a>\n" +
 	"\x10ReplicaEndsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
@@ -550,7 +572,8 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\f_last_stableB\x0e\n" +
 	"\f_next_recordB\r\n" +
 	"\v_size_bytesB\x0e\n" +
-	"\f_diverged_at\"y\n" +
+	"\f_diverged_atB\x11\n" +
+	"\x0f_end_of_earlier\"y\n" +
 	"\fWrittenTimes\x12\x1f\n" +
 	"\vreceived_ms\x18\x01 \x01(\x03R\n" +
 	"receivedMs\x12\x1f\n" +

@@ -19,6 +19,7 @@ from millpond.wire.companions import (
     REQUEST_ID,
     companion,
     companion_id,
+    no_priorities_if_compacted,
 )
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import Headers, Record, TopicPartition, mark_steering
@@ -43,6 +44,12 @@ def tiers(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     return [name for name in names if name == topic or _is_companion_of(name, topic, known)]
 
 
+def with_priorities(topic: str, known: Mapping[str, TopicView]) -> list[str]:
+    """The topics that a reader of this name gets: for `TOPIC.dlq`, the dead letters of all priorities."""
+    others = (_priority_topic_of(topic, priority, known) for priority in PRIORITIES if priority != "normal")
+    return [topic, *(name for name in others if name in known)]
+
+
 def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     """The existing dead-letter topics of a queue, of all priorities."""
     return dead_letters_of(tiers(topic, known), known)
@@ -51,7 +58,7 @@ def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
 def related_topics(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     """A topic's priority and dead-letter topics; for `TOPIC.dlq`, its priorities' dead-letter topics."""
     if topic.endswith(DEAD_LETTERS):
-        names = dead_letters(topic.removesuffix(DEAD_LETTERS), known)
+        names = with_priorities(topic, known)
     else:
         names = [*tiers(topic, known), *dead_letters(topic, known)]
     return [name for name in names if name != topic]
@@ -61,8 +68,15 @@ def topics_of(topics: Sequence[str], priority: str, known: Mapping[str, TopicVie
     """The existing topics with this priority, in the order of `topics`."""
     if priority == "normal":
         return [name for name in dict.fromkeys(topics) if name in known]
-    names = ((topic, companion(topic, priority)) for topic in topics)
-    return [name for topic, name in names if name not in topics and _is_companion_of(name, topic, known)]
+    names = (_priority_topic_of(topic, priority, known) for topic in topics)
+    return [name for name in names if name in known and name not in topics]
+
+
+def _priority_topic_of(topic: str, priority: str, known: Mapping[str, TopicView]) -> str:
+    """Return `emails.low` for `emails`, and `emails.low.dlq` for `emails.dlq`. Empty if there is none."""
+    stem = topic.removesuffix(DEAD_LETTERS)
+    name = companion(stem, priority)
+    return name + topic.removeprefix(stem) if _is_companion_of(name, stem, known) else ""
 
 
 def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> list[str]:
@@ -71,7 +85,11 @@ def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> li
 
 
 def check_priority_topic(name: str, owner: str, known: Mapping[str, TopicView]) -> None:
-    """Raise InvalidRequest if an unrelated topic has the name of a priority topic of `owner` (rule Q8)."""
+    """Raise InvalidRequest if `owner` is compacted, or if an unrelated topic has the name of its priority
+    topic (rule Q8).
+    """
+    if owner in known and known[owner].compacted:
+        raise InvalidRequest(reason=no_priorities_if_compacted(owner))
     if name in known and owner in known and not _is_companion_of(name, owner, known):
         raise InvalidRequest(
             reason=f"{name!r} was created as a topic of its own, so that no worker of {owner!r} would get the"

@@ -23,8 +23,6 @@ from google.protobuf.descriptor import ServiceDescriptor
 from millpond._background import Tasks
 from millpond._core.addresses import addresses_of
 from millpond._core.cluster_view import BrokerView, ClusterView, NotReady, TopicView, Unreached
-from millpond._core.consumer.hidden_topics import HiddenTopicWarnings
-from millpond._core.consumer.subscription import Subscription
 from millpond._core.counters import Telemetry
 from millpond._core.retry import Deadline
 from millpond._runtime import at_exit, process
@@ -149,13 +147,10 @@ class Connection:
         self._loop_began_ms: float | None = None
         """The cluster's time at which the loop's clock was 0. None until a broker has said its time."""
         self.telemetry = Telemetry()
-        self._hidden_topics = HiddenTopicWarnings()
         self.links: dict[str, Link] = {}
         """The links by address; or by "ID@ADDRESS", for one of several members that share an address."""
         self._tasks = Tasks("client")
         self.children: dict[int, Child] = {}
-        self.transactional_opens = 0
-        """How many transactional producers were opened so far."""
         self._holding: dict[int, ExitWork] = {}
         """The work that children have to do before the program ends, by the `id()` of the child."""
         self._closed = False
@@ -303,11 +298,6 @@ class Connection:
             work.close()
             raise
         return self._tasks.start(work, name)
-
-    def warn_of_hidden_topics(self, group: str, subscription: Subscription) -> None:
-        """Log, once, which priority and dead-letter topics a reader misses or includes implicitly."""
-        for warning in self._hidden_topics.take(group, subscription, self.view.topics):
-            _log.warning("%s", warning)
 
     def adopt(self, child: Child, holding: ExitWork | None = None) -> None:
         """Register a child, which is closed before the connection. `holding`: its work at the

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
 from millpond._core.mistaken_times import checked_offset, is_future, time_resembling
+from millpond._core.queue_topics import with_priorities
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
@@ -162,6 +163,10 @@ class GroupAdmin:
         held = {member.member_id: calls.partitions_of(member.assigned) for member in found.members}
         committed = {(each.topic_id, each.partition): calls.position_of(each) for each in found.offsets}
         read = {topic_id for topic_id, _ in (*committed, *chain.from_iterable(held.values()))}
+        if not found.members:  # the next member will read the priorities that have appeared meanwhile
+            by_name = self._connection.view.topics
+            names = [topics[topic_id].name for topic_id in read & topics.keys()]
+            read |= {by_name[each].topic_id for name in names for each in with_priorities(name, by_name)}
         # Topics that were just deleted, or that this client has not heard of yet, are left out.
         known = {
             (topic_id, number): TopicPartition(topics[topic_id].name, number)
@@ -205,7 +210,8 @@ class GroupAdmin:
         """Reset a consumer group's committed offsets in one topic.
 
         The group must have no members. Pass exactly one of `to` and `shift`. Offsets outside the log are
-        clamped to its start or end.
+        clamped to its start or end. Without `partitions`, a reset to the beginning, the end or a time also
+        covers the topic's priorities.
 
         Args:
             group: The name of the consumer group.
@@ -223,19 +229,12 @@ class GroupAdmin:
             UnknownGroup: The group does not exist.
             UnknownTopic: The topic does not exist.
             GroupNotEmpty: The group has members. The error names members to stop first.
-            InvalidRequest: The offset is past the end of every partition and looks like a timestamp, or the
-                topic is internal.
+            InvalidRequest: The time is in the future, the offset is past the end of every partition and
+                looks like a timestamp, or the topic is internal.
         """
         reset = await self._reset(
             group, topic, to=to, shift=shift, partitions=partitions, dry_run=dry_run, timeout=timeout
         )
-        if not dry_run and is_future(to, datetime.fromtimestamp(time.time(), UTC)):
-            _log.warning(
-                "group %r was reset to %s, which is in the future: it skips its backlog in %s",
-                group,
-                to,
-                topic,
-            )
         return reset.new
 
     async def _reset(
@@ -255,6 +254,9 @@ class GroupAdmin:
             raise ValueError(f"the position must be 'beginning', 'end', an offset or a time, not {to!r}")
         if not isinstance(to, str | datetime | None):
             to = "end" if to == math.inf else checked_offset(to, "to")
+        if is_future(to, datetime.fromtimestamp(time.time(), UTC)):
+            reason = f"{to} is in the future, so nothing was changed; to skip all records, reset to 'end'"
+            raise InvalidRequest(reason=reason)
         if is_reserved_name(topic):
             raise InvalidRequest(reason=f"groups do not read {topic}, which is internal")
         deadline = self._connection.deadline(timeout)
@@ -267,34 +269,41 @@ class GroupAdmin:
             members = ", ".join(f"{each.client_id} at {each.address}" for each in found.members[:5])
             more = f" and {len(found.members) - 5} more" if len(found.members) > 5 else ""
             raise GroupNotEmpty(group=group, members=f"{members}{more}")
+        known = self._connection.view.topics
+        views = {topic: view}
+        if isinstance(to, str | datetime) and partitions is None:  # offsets mean nothing in another topic
+            views = {name: known.get(name, view) for name in with_priorities(topic, known)}
+        names = {each.topic_id: name for name, each in views.items()}
         committed = {
-            each.partition: calls.position_of(each)
+            TopicPartition(names[each.topic_id], each.partition): calls.position_of(each)
             for each in found.offsets
-            if each.topic_id == view.topic_id
+            if each.topic_id in names
         }
         timestamp = milliseconds(to, "to") if isinstance(to, datetime) else None
-        numbers = range(len(view.partitions)) if partitions is None else partitions
-        questions = [OffsetQuestion(view, number, timestamp) for number in numbers]
+        questions = {
+            TopicPartition(name, number): OffsetQuestion(each, number, timestamp)
+            for name, each in views.items()
+            for number in (range(len(each.partitions)) if partitions is None else partitions)
+        }
         if shift is not None:
             records = max(-SHIFT_MAX, min(shift, SHIFT_MAX))
-            questions = [
-                _asked_from(each, committed.get(each.partition))._replace(shift=records) for each in questions
-            ]
-        answers = await list_offsets(self._connection, questions, deadline)
+            for key, question in questions.items():
+                questions[key] = _asked_from(question, committed.get(key))._replace(shift=records)
+        answers = await list_offsets(self._connection, questions.values(), deadline)
         _check_not_a_time(to, topic, answers)
         offsets = {
-            key: _reset_target_offset(answer, to, shift, committed.get(key.partition))
+            key: _reset_target_offset(answer, to, shift, committed.get(key))
             for key, answer in answers.items()
         }
         if not dry_run:
             wanted = {
-                (view.topic_id, key.partition): Position(offset, answers[key].epoch_for(offset))
+                (views[key.topic].topic_id, key.partition): Position(offset, answers[key].epoch_for(offset))
                 for key, offset in offsets.items()
             }
-            await calls.reset_offsets(self._connection, group, view, wanted, deadline)
+            await calls.reset_offsets(self._connection, group, [*views.values()], wanted, deadline)
         read_ids = {each.topic_id for each in found.offsets}
         return _Reset(
-            old={key: _resumed_at(committed.get(key.partition), answers[key]) for key in offsets},
+            old={key: _resumed_at(committed.get(key), answers[key]) for key in offsets},
             new=dict(sorted(offsets.items())),
             members=len(found.members),
             topics=frozenset(

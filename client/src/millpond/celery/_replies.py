@@ -215,7 +215,7 @@ class _Reader(Feed):
         topic = self._session.address.exchange_topic(exchanges.DEFAULT)
         self._position = resumed(self._session, topic, self._position)
         consumer = self._session.client.consumer(
-            topic, start=self._position.next_offset, trouble_timeout=math.inf
+            topic, start=self._position.next_offset, on_gap="warn", trouble_timeout=math.inf
         )
         self._source = consumer
 
@@ -237,7 +237,7 @@ def _read_again(session: CelerySession, place: _Place) -> bytes:
     with (
         suppress(OffsetOutOfRange),
         session.client.consumer(
-            topic, start=place.offset, stop="end", trouble_timeout=session.address.timeout
+            topic, start=place.offset, stop="end", on_gap="warn", trouble_timeout=session.address.timeout
         ) as consumer,
     ):
         if (record := next(iter(consumer), None)) is not None and _Place.of(record) == place:

@@ -232,7 +232,9 @@ class TemporaryQueue:
         """Take one message if there is one."""
         for tap in self.taps.values():
             tap.position = resumed(session, tap.topic, tap.position)
-            with session.client.consumer(tap.topic, start=tap.position.next_offset, stop="end") as consumer:
+            with session.client.consumer(
+                tap.topic, start=tap.position.next_offset, stop="end", on_gap="warn"
+            ) as consumer:
                 for record in consumer:
                     tap.position = reached(consumer, tap.topic, tap.position)
                     if (arrival := tap.arrival_of(record)) is not None:

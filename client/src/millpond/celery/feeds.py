@@ -306,7 +306,7 @@ class TapFeed(Feed):
         tap = self._tap
         tap.position = resumed(self._session, tap.topic, tap.position)
         self._source = consumer = self._session.client.consumer(
-            tap.topic, start=tap.position.next_offset, trouble_timeout=math.inf
+            tap.topic, start=tap.position.next_offset, on_gap="warn", trouble_timeout=math.inf
         )
 
         def take(room: int) -> list[Arrival]:

@@ -39,6 +39,13 @@ def place_of(priority: str) -> int | None:
     return next((place for place, name in _PRIORITY_AT.items() if name == priority), None)
 
 
+def place_of_record(topic: str, partition: int) -> int | None:
+    """The number of the log that has a record. None if no queue has such a topic."""
+    if topic == TOPIC:
+        return partition
+    return next((place for place in _PRIORITY_AT if (_TOPICS[place], 0) == (topic, partition)), None)
+
+
 def priority_at(place: int) -> str:
     """The priority of the messages in the log with this number."""
     return _PRIORITY_AT.get(place, "normal")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Generator, Sequence
-from typing import Final
+from collections.abc import Generator, Mapping, Sequence
+from datetime import datetime
+from typing import Final, NamedTuple
 
 from millpond._core.consumer.arrow import ArrowRecords
-from millpond._core.consumer.options import checked_stop
+from millpond._core.consumer.options import check_choice, checked_stop
 from millpond._core.consumer.record_batch import PackedBatch
 from millpond._core.consumer.subscription import Stop
 from millpond.embedded._consumer import Consumer, Polling
-from millpond.embedded._places import TOPIC
+from millpond.embedded._places import TOPIC, place_of_record, priority_at
 from millpond.embedded._store import Store
 from millpond.embedded.partition import RawRecord
 from millpond.embedded.spool import POLL_SECONDS
@@ -28,9 +29,21 @@ from millpond.wire.errors import (
 )
 from millpond.wire.names import check_group_name
 from millpond.wire.record import NO_HEADERS, mark_consumed
+from millpond.wire.timestamps import milliseconds
 
 _READ_BYTES: Final = 1 << 20
 _logger = logging.getLogger("millpond.embedded")
+
+
+class _Reading(NamedTuple):
+    """One call of `consume`."""
+
+    group: str
+    positions: dict[int, int | None]
+    """The next offset by place. None: the log start, wherever that is."""
+    raises_on_gap: bool
+    follows_priorities: bool
+    """Whether to read the logs of priorities that appear later."""
 
 
 class Reader:
@@ -40,66 +53,91 @@ class Reader:
         self._store = store
 
     def consume(
-        self, group: str, partitions: Sequence[int] | None, timeout: Duration | None, stop: Stop | None
+        self,
+        group: str,
+        partitions: Sequence[int] | None,
+        timeout: Duration | None,
+        stop: Stop | None,
+        on_gap: str,
     ) -> Consumer:
         """Check the arguments and fix the positions now, and return an iterator that reads later."""
         check_group_name(group)
-        numbers = list(range(len(self._store.data)) if partitions is None else partitions)
-        for number in numbers:
+        check_choice("on_gap", on_gap, ("warn", "raise"))
+        for number in partitions or ():
             self._check_partition(number)
         timeout = in_seconds(timeout)
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout must be at least 0, not {timeout}")
-        positions = self._store.shield.run(self._start_offsets, group, numbers)
         stop = checked_stop(stop)
         stops = None if stop is None else Stops(stop, self._store.shield.run(self._end_offsets))
+        places = self._store.places.messages if partitions is None else partitions
+        positions = self._store.shield.run(self._start_offsets, group, list(places))
+        reading = _Reading(
+            group, positions, on_gap == "raise", follows_priorities=partitions is None and not stops
+        )
         polling = Polling()
-        return Consumer(self._iterate_records(group, positions, timeout, stops, polling), polling)
+        return Consumer(self._iterate_records(reading, timeout, stops, polling), polling)
 
     def read_all(self, stop: Stop) -> ArrowRecords:
-        """Read all partitions up to `stop`."""
+        """Read all logs of messages up to `stop`."""
         checked_stop(stop)
-        stops = Stops(stop, self._store.shield.run(self._end_offsets))
+        before_ms = milliseconds(stop) if isinstance(stop, datetime) else None
+        ends = self._store.shield.run(self._end_offsets, before_ms)
         return records_before(
-            stops,
-            len(self._store.data),
-            lambda number, offset: self._store.shield.run(self._read_packed, number, offset),
+            Stops(stop, ends), lambda place, offset: self._store.shield.run(self._read_packed, place, offset)
         )
 
-    def _read_packed(self, number: int, offset: int) -> list[PackedBatch]:
+    def _read_packed(self, place: int, offset: int) -> list[PackedBatch]:
         with self._store.tracked_call():
-            return self._store.data[number].read_packed(offset, _READ_BYTES)
+            return self._store.places.messages[place].read_packed(offset, _READ_BYTES)
 
-    def _end_offsets(self) -> list[int]:
+    def _end_offsets(self, before_ms: int | None = None) -> dict[int, int]:
+        """Return where each log ends, or where its records from before a time do."""
         with self._store.tracked_call():
             self._store.intake.take_in()
-            return [partition.readable_end for partition in self._store.data]
+            return {
+                place: log.readable_end if before_ms is None else log.end_of_earlier(before_ms)
+                for place, log in self._store.places.messages.items()
+            }
 
-    def _start_offsets(self, group: str, numbers: Sequence[int]) -> dict[int, int]:
+    def _start_offsets(self, group: str, places: Sequence[int]) -> dict[int, int | None]:
         with self._store.tracked_call():
-            return {number: self._committed_or_log_start(group, number) for number in numbers}
+            return {place: self._committed(group, place) for place in places}
+
+    def _committed(self, group: str, place: int) -> int | None:
+        """Return where a group continues in a log. None: at its start, wherever that is."""
+        committed = self._store.offsets.get(group, place)
+        is_later_priority = priority_at(place) != "normal" and self._store.offsets.get(group, 0) is not None
+        return 0 if committed is None and is_later_priority else committed
 
     def _iterate_records(
         self,
-        group: str,
-        positions: dict[int, int],
+        reading: _Reading,
         timeout: float | None,
         stops: Stops | None,
         polling: Polling,
     ) -> Generator[RawRecord | None]:
         # A damaged partition is dropped, and its error is raised only once the others have no more records.
         damage: CorruptBatch | None = None
+        group, positions = reading.group, reading.positions
+        places = set(positions)
         idle_since = time.monotonic()
         while positions or damage is not None:
             arrivals = self._store.arrivals.count
             handed_out = 0
+            if reading.follows_priorities:
+                positions |= dict.fromkeys(self._store.places.messages.keys() - places, 0)
+                places.update(positions)
             for number in list(positions):
                 try:
-                    position, records = self._store.shield.run(self._read, group, number, positions[number])
+                    position, records = self._store.shield.run(self._read, reading, number)
                 except ClientClosed:
                     return
-                except OffsetOutOfRange:
-                    continue  # it was trimmed meanwhile; the next round continues from the new log start
+                except OffsetOutOfRange as error:
+                    if error.remedy is None:
+                        continue  # retention has run meanwhile; the next round finds the new log start
+                    yield from polling.end()  # a poll first returns the records that it has
+                    raise
                 except CorruptBatch as error:
                     _logger.error(  # noqa: TRY400 - a traceback would not help
                         "group %s cannot continue in partition %d: %s", group, number, error
@@ -138,12 +176,12 @@ class Reader:
             yield from polling.end()
         return True
 
-    def _read(self, group: str, number: int, position: int) -> tuple[int, list[RawRecord]]:
-        """Read records from `position`, or from the log start if that is later. Returns the position too."""
+    def _read(self, reading: _Reading, place: int) -> tuple[int, list[RawRecord]]:
+        """Read the next records of a log. Returns their position too."""
         with self._store.tracked_call():
             self._store.intake.poll()
-            position = self._clamp_to_log_start(group, number, position)
-            records = self._store.data[number].read(position, _READ_BYTES)
+            position = self._position_in_log(reading, place)
+            records = self._store.places.messages[place].read(position, _READ_BYTES)
             return position, [
                 it
                 if it.headers is NO_HEADERS or (marked := mark_consumed(it.headers)) is it.headers
@@ -166,37 +204,57 @@ class Reader:
     def commit(self, group: str, record: RawRecord) -> None:
         """Store the offset after `record` for a group. Call it in the store's shield."""
         with self._store.tracked_call():
-            self._check_partition(record.partition)
-            _, log_end = self._store.data[record.partition].bounds()
-            if record.topic != TOPIC or not 0 <= record.offset < log_end:
+            if record.topic == TOPIC:
+                self._check_partition(record.partition)
+            place = place_of_record(record.topic, record.partition)
+            logs = self._store.places.messages
+            if place is None or place not in logs or not 0 <= record.offset < logs[place].bounds()[1]:
                 raise InvalidRecord(
                     reason=f"{record.topic}-{record.partition} offset {record.offset} is not in this queue"
                 )
-            self._store.offsets.commit(group, record.partition, record.offset + 1)
+            offsets = {place: record.offset + 1}
+            if self._store.offsets.get(group, 0) is None:
+                # Store where the group begins in the other logs, so that a later gap there is noticed.
+                others = (each for each in logs if self._store.offsets.get(group, each) is None)
+                offsets = {each: logs[each].bounds()[0] for each in others} | offsets
+            self._store.offsets.commit(group, offsets)
 
     def stats(self) -> QueueStats:
         """Measure the partitions, and the lag of each group. Call it in the store's shield."""
         with self._store.tracked_call():
-            partitions = [partition_stats(number, entry) for number, entry in enumerate(self._store.data)]
+            logs = [partition_stats(place, log) for place, log in self._store.places.messages.items()]
             groups = {
-                group: GroupStats(committed, lag_records(committed, partitions))
+                group: GroupStats(_by_name(committed), _by_name(lag_records(committed, logs)))
                 for group, committed in self._store.offsets.groups().items()
             }
-            return QueueStats(with_shares(partitions), groups)
+            return QueueStats(with_shares(logs[: len(self._store.data)]), groups)
 
-    def _committed_or_log_start(self, group: str, number: int) -> int:
-        committed = self._store.offsets.get(group, number)
-        return self._store.data[number].bounds()[0] if committed is None else committed
-
-    def _clamp_to_log_start(self, group: str, number: int, position: int) -> int:
-        log_start, _ = self._store.data[number].bounds()
-        if position < log_start:
-            _logger.warning(
-                "group %s skips %d records of partition %d, which were deleted or lost",
-                *(group, log_start - position, number),
+    def _position_in_log(self, reading: _Reading, place: int) -> int:
+        """Return the next offset to read. Raises OffsetOutOfRange for a gap that is not allowed."""
+        log = self._store.places.messages[place]
+        position = reading.positions[place]
+        log_start, log_end = log.bounds()
+        if position is None or position >= log_start:
+            return log_start if position is None else position
+        topic, partition = log.log.partition
+        error = OffsetOutOfRange(
+            topic=topic, partition=partition, offset=position, log_start=log_start, log_end=log_end
+        )
+        if reading.raises_on_gap:
+            error.remedy = (
+                "To skip the deleted records, consume with on_gap='warn' until the group has committed"
             )
-        return max(position, log_start)
+            raise error
+        _logger.warning("group %s skips %d deleted records: %s", reading.group, log_start - position, error)
+        return log_start
 
     def _check_partition(self, number: int) -> None:
         if not 0 <= number < len(self._store.data):
             raise UnknownPartition(topic=TOPIC, partition=number, partitions=len(self._store.data))
+
+
+def _by_name(by_place: Mapping[int, int]) -> dict[int | str, int]:
+    """Replace the numbers of the priorities' logs by their names."""
+    return {
+        place if priority_at(place) == "normal" else priority_at(place): it for place, it in by_place.items()
+    }

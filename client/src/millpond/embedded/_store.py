@@ -153,7 +153,6 @@ class Store:
         self._files = files
         self._offsets_log = offsets
         self.offsets = GroupOffsets(files, offsets, self.commits, _now_ms)
-        self.offsets.clamp([each.log for each in self.data])
 
         def open_single(topic: str, options: LogOptions) -> Partition:
             return open_log(topic, 0, options)
@@ -162,6 +161,7 @@ class Store:
             return place(topic, 0).name in set(inventory) or files.exists(place(topic, 0))
 
         self.places = Places(self.data, options, open_log=open_single, exists=exists)
+        self.offsets.clamp({place: each.log for place, each in self.places.messages.items()})
         self.intake = Intake(files, self.path, self.places, self.commits, self.arrivals)
         self.work = WorkQueues(
             files,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import struct
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from millpond.embedded.commits import Commits
@@ -89,28 +89,28 @@ class GroupOffsets:
                 table.setdefault(group, {})[partition] = offset
             return table
 
-    def commit(self, group: str, partition: int, next_offset: int) -> None:
-        """Commit an offset, which is as durable as the queue's records when this returns.
+    def commit(self, group: str, offsets: Mapping[int, int]) -> None:
+        """Commit offsets by place, which are as durable as the queue's records when this returns.
 
         Raises the errors of an append, and CorruptBatch if the log is damaged.
         """
         if self.damage is not None:
             raise self.damage
-        ticket = self._append(group, partition, next_offset)
+        ticket = self._append(group, offsets)
         if self._partition.waits_for_sync:
             self._wait_durable(ticket)
         log = self._partition.log
         if len(log.segments()) > 1 and log.size_bytes > 2 * self._kept_bytes:
             self._compact()
 
-    def clamp(self, logs: Sequence[Log]) -> None:
+    def clamp(self, logs: Mapping[int, Log]) -> None:
         """Correct commits that lie past the end of their partition, after a power loss with flush="interval".
         The group would otherwise skip the new records that get the same offsets.
         """
         for group, committed in self.groups().items():
             for number, offset in committed.items():
-                log = logs[number]
-                if offset > log.log_end and log.corruption is None:
+                log = logs.get(number)
+                if log is not None and offset > log.log_end and log.corruption is None:
                     _logger.warning(
                         "group %s committed offset %d in partition %d, which ends at %d; it resumes there",
                         *(group, offset, number, log.log_end),
@@ -125,21 +125,22 @@ class GroupOffsets:
         the lost offsets, and after that nobody could tell that the commit was too high.
         """
         if self.damage is None:
-            self._wait_durable(self._append(group, partition, next_offset))
+            self._wait_durable(self._append(group, {partition: next_offset}))
             return
         with self._lock:
             self._next[group, partition] = next_offset
             content = {"offsets": [[*key, offset] for key, offset in self._next.items()]}
         write_document(self._files, self._partition.log.directory / _TAKEN_BACK, _TAKEN_BACK, content)
 
-    def _append(self, group: str, partition: int, next_offset: int) -> PendingAppend:
+    def _append(self, group: str, offsets: Mapping[int, int]) -> PendingAppend:
         """Append a commit and update the memory, under one lock so that both have the same order.
 
         The lock is not held during the sync, so that commits of many threads share one.
         """
+        committed = {(group, place): offset for place, offset in offsets.items()}
         with self._lock:
-            ticket = self._partition.append([self._encode_offsets({(group, partition): next_offset})])
-            self._next[group, partition] = next_offset
+            ticket = self._partition.append([self._encode_offsets(committed)])
+            self._next |= committed
         return ticket
 
     def _wait_durable(self, ticket: PendingAppend) -> None:

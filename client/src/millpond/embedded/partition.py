@@ -67,6 +67,19 @@ class Partition:
         with self.lock:
             return self.log.log_start, self.log.log_end
 
+    def end_of_earlier(self, timestamp: int) -> int:
+        """Return an offset from which no readable record is older than `timestamp`."""
+        below = self.readable_end
+        while True:
+            with self.lock:
+                found = self.log.end_of_earlier(timestamp, below)
+            if isinstance(found, int):
+                return found
+            found.run()
+            with self.lock:
+                if not found.adopt():
+                    return below
+
     def check_takes_appends(self) -> None:
         """Raise CorruptBatch or StorageFailed if the log accepts no appends.
 

@@ -128,8 +128,7 @@ class Producer:
                 the record can go to any partition.
             value: The record's value. None writes a tombstone.
             priority: `"critical"`, `"high"`, `"normal"`, `"low"` or `"background"`. None means `"normal"`.
-                Every other priority has one separate partition, which workers read but `Queue.consume` does
-                not.
+                Every other priority has one separate partition.
             ttl: Seconds after which workers no longer process the message. None means no expiry.
             headers: Header names with `bytes` values, as a mapping or as pairs.
 
@@ -157,8 +156,7 @@ class Producer:
         Args:
             pairs: The records, as `(key, value)` tuples of `bytes` or None.
             priority: `"critical"`, `"high"`, `"normal"`, `"low"` or `"background"`. None means `"normal"`.
-                Every other priority has one separate partition, which workers read but `Queue.consume` does
-                not.
+                Every other priority has one separate partition.
             ttl: Seconds after which workers no longer process the messages. None means no expiry.
             headers: Headers for every record, as a mapping or as pairs of names and `bytes` values.
 
@@ -208,8 +206,7 @@ class Producer:
             id: A name of up to 200 bytes, for `Queue.cancel` and `Queue.find_scheduled`. An existing
                 scheduled record with this ID is replaced.
             priority: `"critical"`, `"high"`, `"normal"`, `"low"` or `"background"`. None means `"normal"`.
-                Every other priority has one separate partition, which workers read but `Queue.consume` does
-                not.
+                Every other priority has one separate partition.
             ttl: Seconds after which workers no longer process the message, counted from when it is due. None
                 means no expiry.
             headers: Header names with `bytes` values, as a mapping or as pairs.

@@ -109,8 +109,7 @@ class Queue:
                 the record can go to any partition.
             value: The record's value. None writes a tombstone.
             priority: `"critical"`, `"high"`, `"normal"`, `"low"` or `"background"`. None means `"normal"`.
-                Every other priority has one separate partition, which workers read but `Queue.consume` does
-                not.
+                Every other priority has one separate partition.
             ttl: Seconds after which workers no longer process the message. None means no expiry.
             headers: Header names with `bytes` values, as a mapping or as pairs.
 
@@ -167,8 +166,7 @@ class Queue:
         Args:
             pairs: The records, as `(key, value)` tuples of `bytes` or None.
             priority: `"critical"`, `"high"`, `"normal"`, `"low"` or `"background"`. None means `"normal"`.
-                Every other priority has one separate partition, which workers read but `Queue.consume` does
-                not.
+                Every other priority has one separate partition.
             ttl: Seconds after which workers no longer process the messages. None means no expiry.
             headers: Headers for every record, as a mapping or as pairs of names and `bytes` values.
 
@@ -230,8 +228,7 @@ class Queue:
             id: A name of up to 200 bytes, for `Queue.cancel` and `Queue.find_scheduled`. An existing
                 scheduled record with this ID is replaced.
             priority: `"critical"`, `"high"`, `"normal"`, `"low"` or `"background"`. None means `"normal"`.
-                Every other priority has one separate partition, which workers read but `Queue.consume` does
-                not.
+                Every other priority has one separate partition.
             ttl: Seconds after which workers no longer process the message, counted from when it is due. None
                 means no expiry.
             headers: Header names with `bytes` values, as a mapping or as pairs.
@@ -318,24 +315,26 @@ class Queue:
         partitions: Sequence[int] | None = None,
         timeout: Duration | None = None,
         stop: Stop | None = None,
+        on_gap: Literal["warn", "raise"] = "raise",
     ) -> Consumer:
         """Read records as a log, starting at a group's last committed offsets.
 
         Records arrive in order within each partition. A new group starts at the beginning. Reading does not
-        commit, so call `Queue.commit` after processing. If retention deleted records before the group read
-        them, they are skipped and a warning is logged.
+        commit, so call `Queue.commit` after processing.
 
         After the last record, the consumer waits for more. Iteration ends at `timeout` or `stop`, or when the
         queue is closed.
 
         Args:
             group: The name under which offsets are committed.
-            partitions: The partitions to read. None means all. Consumers in the same group must use different
-                partitions, or they receive the same records.
+            partitions: The partitions to read. None means all, and the messages of all priorities. Consumers
+                in the same group must use different partitions, or they receive the same records.
             timeout: End the iteration after this many seconds without a record. None waits indefinitely.
             stop: `"end"` ends the iteration after the records that exist now. An offset or a `datetime` can
                 end each partition earlier: before that offset, or before its first record at or after that
                 time.
+            on_gap: What to do if retention has deleted records before the group read them. `"warn"` skips
+                them.
 
         Returns:
             A consumer to iterate over or poll.
@@ -343,11 +342,12 @@ class Queue:
         Raises:
             InvalidGroupName: The group name is invalid.
             UnknownPartition: A partition in `partitions` does not exist.
+            OffsetOutOfRange: Unread records were deleted. Raised during iteration.
             StorageFailed: The disk cannot be read. Raised during iteration.
             CorruptBatch: A partition is corrupt. This is logged immediately, and raised during iteration once
                 the other partitions have no more records.
         """
-        return self._reader.consume(group, partitions, timeout, stop)
+        return self._reader.consume(group, partitions, timeout, stop, on_gap)
 
     def read_all(self, *, stop: Stop = "end") -> ArrowRecords:
         """Read the queue from the beginning into memory, as Arrow data.
@@ -355,8 +355,8 @@ class Queue:
         Requires the `arrow` extra.
 
         Args:
-            stop: `"end"` reads all records that exist now. An offset or a `datetime` can end each partition
-                earlier: before that offset, or before its first record at or after that time.
+            stop: `"end"` reads all records that exist now. An offset ends each partition before that offset.
+                A `datetime` selects the records stamped before it.
 
         Returns:
             The records, ready for a data frame: `polars.DataFrame(queue.read_all())`.
@@ -389,8 +389,8 @@ class Queue:
             CorruptBatch: The log of committed offsets is corrupt.
         """
         check_group_name(group)
-        last_records = {it.partition: it for it in record}.values() if isinstance(record, list) else (record,)
-        for last in last_records:
+        records = record if isinstance(record, list) else [record]
+        for last in {(it.topic, it.partition): it for it in records}.values():
             self._run(self._reader.commit, group, last)
 
     @overload

@@ -40,10 +40,10 @@ class PartitionStats:
 class GroupStats:
     """Per-partition statistics for a consumer group that has committed offsets."""
 
-    committed: dict[int, int]
-    """The committed offset by partition number, for partitions that have one."""
-    lag_records: dict[int, int]
-    """The number of records that the group has not yet committed, for every partition."""
+    committed: dict[int | str, int]
+    """The committed offset by partition number, and by name for priorities other than normal."""
+    lag_records: dict[int | str, int]
+    """The number of records that the group has not yet committed, with keys like those of `committed`."""
 
 
 @dataclass(frozen=True)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import logging
-import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby
 from typing import Any, Final
 
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.reader import SMALL_RECORDS
-from millpond._core.consumer.record_batch import RecordBatch, as_batch
+from millpond._core.consumer.record_batch import RecordBatch, as_batch, stamped_in
 from millpond._core.consumer.subscription import Stop
+from millpond._core.consumer.time_range import ALL_TIMES
 from millpond._core.mistaken_times import stop_warning
 from millpond.embedded.partition import RawRecord
 from millpond.wire.timestamps import milliseconds
@@ -22,39 +22,35 @@ _logger: Final = logging.getLogger("millpond.embedded")
 
 
 class Stops:
-    """The option `stop`, and the end offset that each partition had when the iteration was requested."""
+    """The option `stop`, and the end offset that each log had when the iteration was requested."""
 
-    def __init__(self, stop: Stop, ends: Sequence[int]) -> None:
-        if isinstance(stop, int) and (warning := stop_warning(stop, ends)):
+    def __init__(self, stop: Stop, ends: Mapping[int, int]) -> None:
+        if isinstance(stop, int) and (warning := stop_warning(stop, ends.values())):
             _logger.warning(warning)
-        self._offsets = [min(stop, end) for end in ends] if isinstance(stop, int) else ends
-        self._at_ms = milliseconds(stop) if isinstance(stop, datetime) else math.inf
+        self.offsets = (
+            {place: min(stop, end) for place, end in ends.items()} if isinstance(stop, int) else ends
+        )
+        self.at_ms = milliseconds(stop) if isinstance(stop, datetime) else ALL_TIMES.stop
 
-    def cut(self, partition: int, records: list[RawRecord]) -> tuple[list[RawRecord], bool]:
-        """Return those of the records just read that lie before the stop, and whether they are the last."""
+    def cut(self, place: int, records: list[RawRecord]) -> tuple[list[RawRecord], bool]:
+        """Return those of a group's records that lie before the stop, and whether they are the last."""
+        end = self.offsets.get(place, 0)
         for index, record in enumerate(records):
-            if record.offset >= self._offsets[partition] or record.timestamp >= self._at_ms:
+            if record.offset >= end or record.timestamp >= self.at_ms:
                 return records[:index], True
         return records, not records
 
-    def count_before(self, batch: RecordBatch[Any, Any]) -> int:
-        """Return how many records of a batch lie before the stop."""
-        count = bisect_left(batch.offsets, self._offsets[batch.partition])
-        if self._at_ms == math.inf:
-            return count
-        return next((index for index, at in enumerate(batch.timestamps[:count]) if at >= self._at_ms), count)
 
-
-def records_before(
-    stops: Stops, partitions: int, read: Callable[[int, int], Sequence[RecordBatch[Any, Any]]]
-) -> ArrowRecords:
-    """Collect each partition up to its stop. `read` returns some batches of a partition from an offset on."""
+def records_before(stops: Stops, read: Callable[[int, int], Sequence[RecordBatch[Any, Any]]]) -> ArrowRecords:
+    """Collect each log's records from before the stop. `read` returns some batches from an offset on."""
     records = ArrowRecords()
-    for number in range(partitions):
-        for batch in _batches(number, read):
-            count = stops.count_before(batch)
-            if count:
-                part = batch if count == len(batch) else batch.slice(0, count)
+    for place, end in stops.offsets.items():
+        for batch in _batches(place, read):
+            count = bisect_left(batch.offsets, end)
+            part: Any = batch if count == len(batch) else batch.slice(0, count)
+            if part and stops.at_ms < ALL_TIMES.stop:
+                part = stamped_in(range(ALL_TIMES.start, stops.at_ms), part)
+            if part:
                 records._add(part._arrow_source())  # noqa: SLF001 - both are made here
             if count < len(batch):
                 break

@@ -50,7 +50,10 @@ async def _ask(source: Client, namespace: str, workers: int) -> list[list[str]]:
     ticket = uuid.uuid4().hex
     answers = []
     # Which topic gets the answers depends on the workers' `global_keyprefix`, so all are read.
-    async with source.consumer(*exchanges, start="end") as consumer, source.producer() as producer:
+    async with (
+        source.consumer(*exchanges, start="end", on_gap="warn") as consumer,
+        source.producer() as producer,
+    ):
         for topic in commands:
             await producer.send(topic, _question(ticket))
         with suppress(TimeoutError):

@@ -16,7 +16,6 @@ from millpond import worker as asyncio_worker
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.option_names import with_checked_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
-from millpond._runtime.failing import with_callers_error
 from millpond._runtime.loop_thread import LoopThread
 from millpond._runtime.signatures import shows_options_of
 from millpond._transport.tls import FilePath
@@ -607,7 +606,7 @@ class Client(Closing):
 
     def _end(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
-            self._thread.finish(with_callers_error(close))
+            self._thread.finish(close)
         finally:
             if not self._closed:
                 self._closed = True

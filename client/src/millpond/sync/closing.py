@@ -6,7 +6,6 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, TypeVar
 
-from millpond._runtime.failing import with_callers_error
 from millpond._runtime.loop_thread import LoopThread
 from millpond._runtime.opening import Openable
 
@@ -29,4 +28,4 @@ class Closing:
         self._end(lambda: self._inner.__aexit__(kind, error, trace))
 
     def _end(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self._thread.finish(with_callers_error(close))
+        self._thread.finish(close)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 from typing import Any, Generic, Literal, Self, TypeVar
@@ -20,7 +19,7 @@ from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
 from millpond.wire.durations import Duration
-from millpond.wire.errors import DeserializationError, InvalidRequest, MillpondError
+from millpond.wire.errors import DeserializationError, InvalidRequest
 from millpond.wire.record import Record, TopicPartition
 
 K = TypeVar("K")
@@ -94,9 +93,8 @@ class Consumer(Closing, Generic[K, V]):
             if isinstance(inner, GroupConsumer):
                 inner._put_back()  # noqa: SLF001 - likewise
                 return
-            for (topic, partition), offset in _first_offsets(taken).items():
-                with suppress(MillpondError):  # the topic was deleted; the next call reports that
-                    await inner.seek(topic, partition, offset=offset)
+            for key, offset in _first_offsets(taken).items():
+                inner._read_again(TopicPartition(*key), offset)  # noqa: SLF001 - likewise
 
         try:
             return self._read_with_callbacks(noting)

@@ -52,7 +52,7 @@ class FetchResponse(_message.Message):
     def __init__(self, fetched: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., pong: _Optional[int] = ..., credit_bytes_max: _Optional[int] = ...) -> None: ...
 
 class Fetched(_message.Message):
-    __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at", "compacted_to", "hidden_offsets", "ends", "aborted", "leader_epoch")
+    __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at", "compacted_to", "hidden_offsets", "ends", "aborted", "leader_epoch", "is_trimmed")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class Fetched(_message.Message):
     ENDS_FIELD_NUMBER: _ClassVar[int]
     ABORTED_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    IS_TRIMMED_FIELD_NUMBER: _ClassVar[int]
     handle: int
     batches: bytes
     high_watermark: int
@@ -75,7 +76,8 @@ class Fetched(_message.Message):
     ends: PartitionEnds
     aborted: _containers.RepeatedScalarFieldContainer[int]
     leader_epoch: int
-    def __init__(self, handle: _Optional[int] = ..., batches: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., diverged_at: _Optional[int] = ..., compacted_to: _Optional[int] = ..., hidden_offsets: _Optional[int] = ..., ends: _Optional[_Union[PartitionEnds, _Mapping]] = ..., aborted: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    is_trimmed: bool
+    def __init__(self, handle: _Optional[int] = ..., batches: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., diverged_at: _Optional[int] = ..., compacted_to: _Optional[int] = ..., hidden_offsets: _Optional[int] = ..., ends: _Optional[_Union[PartitionEnds, _Mapping]] = ..., aborted: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., is_trimmed: bool = ...) -> None: ...
 
 class PartitionEnds(_message.Message):
     __slots__ = ("last_stable_offset", "high_watermark")

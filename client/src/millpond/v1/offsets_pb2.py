@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from millpond.v1 import errors_pb2 as millpond_dot_v1_dot_errors__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19millpond/v1/offsets.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/errors.proto\"?\n\x12ListOffsetsRequest\x12)\n\x07queries\x18\x01 \x03(\x0b\x32\x18.millpond.v1.OffsetQuery\"\x9c\x02\n\x0bOffsetQuery\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x16\n\ttimestamp\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x0bnext_offset\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12\x0f\n\x07written\x18\x05 \x03(\x03\x12\x13\n\x0buncommitted\x18\x06 \x01(\x08\x12\x15\n\rwith_replicas\x18\x07 \x01(\x08\x12\x12\n\x05shift\x18\x08 \x01(\x03H\x02\x88\x01\x01\x12\x11\n\twith_size\x18\t \x01(\x08\x12\x19\n\x0cleader_epoch\x18\n \x01(\x05H\x03\x88\x01\x01\x42\x0c\n\n_timestampB\x0e\n\x0c_next_offsetB\x08\n\x06_shiftB\x0f\n\r_leader_epoch\"_\n\x13ListOffsetsResponse\x12.\n\x07offsets\x18\x01 \x03(\x0b\x32\x1d.millpond.v1.PartitionOffsets\x12\x18\n\x0c\x62roker_start\x18\x02 \x01(\x06\x42\x02\x30\x01\"\xbd\x05\n\x10PartitionOffsets\x12\x11\n\tlog_start\x18\x01 \x01(\x03\x12\x16\n\x0ehigh_watermark\x18\x02 \x01(\x03\x12\x0f\n\x07log_end\x18\x03 \x01(\x03\x12\x13\n\x06offset\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\'\n\x05\x65rror\x18\x05 \x01(\x0b\x32\x18.millpond.v1.ErrorDetail\x12\x17\n\nwaiting_ms\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12*\n\x07written\x18\x07 \x03(\x0b\x32\x19.millpond.v1.WrittenTimes\x12\x1c\n\x0fwaiting_records\x18\x08 \x01(\x03H\x02\x88\x01\x01\x12\x18\n\x0blast_stable\x18\t \x01(\x03H\x03\x88\x01\x01\x12\x44\n\x0creplica_ends\x18\n \x03(\x0b\x32..millpond.v1.PartitionOffsets.ReplicaEndsEntry\x12\x14\n\x0cheld_records\x18\x0b \x01(\x03\x12\x18\n\x0bnext_record\x18\x0c \x01(\x03H\x04\x88\x01\x01\x12\x17\n\nsize_bytes\x18\r \x01(\x03H\x05\x88\x01\x01\x12\x39\n\x06\x65pochs\x18\x0e \x03(\x0b\x32).millpond.v1.PartitionOffsets.EpochsEntry\x12\x18\n\x0b\x64iverged_at\x18\x0f \x01(\x03H\x06\x88\x01\x01\x1a\x32\n\x10ReplicaEndsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a-\n\x0b\x45pochsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x05:\x02\x38\x01\x42\t\n\x07_offsetB\r\n\x0b_waiting_msB\x12\n\x10_waiting_recordsB\x0e\n\x0c_last_stableB\x0e\n\x0c_next_recordB\r\n\x0b_size_bytesB\x0e\n\x0c_diverged_at\"Q\n\x0cWrittenTimes\x12\x13\n\x0breceived_ms\x18\x01 \x01(\x03\x12\x13\n\x0b\x61ppended_us\x18\x02 \x01(\x04\x12\x17\n\x0f\x61\x63knowledged_us\x18\x03 \x01(\x04\x32\x61\n\rOffsetService\x12P\n\x0bListOffsets\x12\x1f.millpond.v1.ListOffsetsRequest\x1a .millpond.v1.ListOffsetsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19millpond/v1/offsets.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/errors.proto\"?\n\x12ListOffsetsRequest\x12)\n\x07queries\x18\x01 \x03(\x0b\x32\x18.millpond.v1.OffsetQuery\"\xc8\x02\n\x0bOffsetQuery\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x16\n\ttimestamp\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x0bnext_offset\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12\x0f\n\x07written\x18\x05 \x03(\x03\x12\x13\n\x0buncommitted\x18\x06 \x01(\x08\x12\x15\n\rwith_replicas\x18\x07 \x01(\x08\x12\x12\n\x05shift\x18\x08 \x01(\x03H\x02\x88\x01\x01\x12\x11\n\twith_size\x18\t \x01(\x08\x12\x19\n\x0cleader_epoch\x18\n \x01(\x05H\x03\x88\x01\x01\x12\x19\n\x0c\x65\x61rlier_than\x18\x0b \x01(\x03H\x04\x88\x01\x01\x42\x0c\n\n_timestampB\x0e\n\x0c_next_offsetB\x08\n\x06_shiftB\x0f\n\r_leader_epochB\x0f\n\r_earlier_than\"_\n\x13ListOffsetsResponse\x12.\n\x07offsets\x18\x01 \x03(\x0b\x32\x1d.millpond.v1.PartitionOffsets\x12\x18\n\x0c\x62roker_start\x18\x02 \x01(\x06\x42\x02\x30\x01\"\xed\x05\n\x10PartitionOffsets\x12\x11\n\tlog_start\x18\x01 \x01(\x03\x12\x16\n\x0ehigh_watermark\x18\x02 \x01(\x03\x12\x0f\n\x07log_end\x18\x03 \x01(\x03\x12\x13\n\x06offset\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\'\n\x05\x65rror\x18\x05 \x01(\x0b\x32\x18.millpond.v1.ErrorDetail\x12\x17\n\nwaiting_ms\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12*\n\x07written\x18\x07 \x03(\x0b\x32\x19.millpond.v1.WrittenTimes\x12\x1c\n\x0fwaiting_records\x18\x08 \x01(\x03H\x02\x88\x01\x01\x12\x18\n\x0blast_stable\x18\t \x01(\x03H\x03\x88\x01\x01\x12\x44\n\x0creplica_ends\x18\n \x03(\x0b\x32..millpond.v1.PartitionOffsets.ReplicaEndsEntry\x12\x14\n\x0cheld_records\x18\x0b \x01(\x03\x12\x18\n\x0bnext_record\x18\x0c \x01(\x03H\x04\x88\x01\x01\x12\x17\n\nsize_bytes\x18\r \x01(\x03H\x05\x88\x01\x01\x12\x39\n\x06\x65pochs\x18\x0e \x03(\x0b\x32).millpond.v1.PartitionOffsets.EpochsEntry\x12\x18\n\x0b\x64iverged_at\x18\x0f \x01(\x03H\x06\x88\x01\x01\x12\x1b\n\x0e\x65nd_of_earlier\x18\x10 \x01(\x03H\x07\x88\x01\x01\x1a\x32\n\x10ReplicaEndsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a-\n\x0b\x45pochsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x05:\x02\x38\x01\x42\t\n\x07_offsetB\r\n\x0b_waiting_msB\x12\n\x10_waiting_recordsB\x0e\n\x0c_last_stableB\x0e\n\x0c_next_recordB\r\n\x0b_size_bytesB\x0e\n\x0c_diverged_atB\x11\n\x0f_end_of_earlier\"Q\n\x0cWrittenTimes\x12\x13\n\x0breceived_ms\x18\x01 \x01(\x03\x12\x13\n\x0b\x61ppended_us\x18\x02 \x01(\x04\x12\x17\n\x0f\x61\x63knowledged_us\x18\x03 \x01(\x04\x32\x61\n\rOffsetService\x12P\n\x0bListOffsets\x12\x1f.millpond.v1.ListOffsetsRequest\x1a .millpond.v1.ListOffsetsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,17 +41,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTOFFSETSREQUEST']._serialized_start=68
   _globals['_LISTOFFSETSREQUEST']._serialized_end=131
   _globals['_OFFSETQUERY']._serialized_start=134
-  _globals['_OFFSETQUERY']._serialized_end=418
-  _globals['_LISTOFFSETSRESPONSE']._serialized_start=420
-  _globals['_LISTOFFSETSRESPONSE']._serialized_end=515
-  _globals['_PARTITIONOFFSETS']._serialized_start=518
-  _globals['_PARTITIONOFFSETS']._serialized_end=1219
-  _globals['_PARTITIONOFFSETS_REPLICAENDSENTRY']._serialized_start=1013
-  _globals['_PARTITIONOFFSETS_REPLICAENDSENTRY']._serialized_end=1063
-  _globals['_PARTITIONOFFSETS_EPOCHSENTRY']._serialized_start=1065
-  _globals['_PARTITIONOFFSETS_EPOCHSENTRY']._serialized_end=1110
-  _globals['_WRITTENTIMES']._serialized_start=1221
-  _globals['_WRITTENTIMES']._serialized_end=1302
-  _globals['_OFFSETSERVICE']._serialized_start=1304
-  _globals['_OFFSETSERVICE']._serialized_end=1401
+  _globals['_OFFSETQUERY']._serialized_end=462
+  _globals['_LISTOFFSETSRESPONSE']._serialized_start=464
+  _globals['_LISTOFFSETSRESPONSE']._serialized_end=559
+  _globals['_PARTITIONOFFSETS']._serialized_start=562
+  _globals['_PARTITIONOFFSETS']._serialized_end=1311
+  _globals['_PARTITIONOFFSETS_REPLICAENDSENTRY']._serialized_start=1086
+  _globals['_PARTITIONOFFSETS_REPLICAENDSENTRY']._serialized_end=1136
+  _globals['_PARTITIONOFFSETS_EPOCHSENTRY']._serialized_start=1138
+  _globals['_PARTITIONOFFSETS_EPOCHSENTRY']._serialized_end=1183
+  _globals['_WRITTENTIMES']._serialized_start=1313
+  _globals['_WRITTENTIMES']._serialized_end=1394
+  _globals['_OFFSETSERVICE']._serialized_start=1396
+  _globals['_OFFSETSERVICE']._serialized_end=1493
 # @@protoc_insertion_point(module_scope)

@@ -14,7 +14,7 @@ class ListOffsetsRequest(_message.Message):
     def __init__(self, queries: _Optional[_Iterable[_Union[OffsetQuery, _Mapping]]] = ...) -> None: ...
 
 class OffsetQuery(_message.Message):
-    __slots__ = ("topic_id", "partition", "timestamp", "next_offset", "written", "uncommitted", "with_replicas", "shift", "with_size", "leader_epoch")
+    __slots__ = ("topic_id", "partition", "timestamp", "next_offset", "written", "uncommitted", "with_replicas", "shift", "with_size", "leader_epoch", "earlier_than")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
@@ -25,6 +25,7 @@ class OffsetQuery(_message.Message):
     SHIFT_FIELD_NUMBER: _ClassVar[int]
     WITH_SIZE_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_THAN_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     timestamp: int
@@ -35,7 +36,8 @@ class OffsetQuery(_message.Message):
     shift: int
     with_size: bool
     leader_epoch: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ..., shift: _Optional[int] = ..., with_size: bool = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    earlier_than: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ..., shift: _Optional[int] = ..., with_size: bool = ..., leader_epoch: _Optional[int] = ..., earlier_than: _Optional[int] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
     __slots__ = ("offsets", "broker_start")
@@ -46,7 +48,7 @@ class ListOffsetsResponse(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ..., broker_start: _Optional[int] = ...) -> None: ...
 
 class PartitionOffsets(_message.Message):
-    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes", "epochs", "diverged_at")
+    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes", "epochs", "diverged_at", "end_of_earlier")
     class ReplicaEndsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -76,6 +78,7 @@ class PartitionOffsets(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     EPOCHS_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_AT_FIELD_NUMBER: _ClassVar[int]
+    END_OF_EARLIER_FIELD_NUMBER: _ClassVar[int]
     log_start: int
     high_watermark: int
     log_end: int
@@ -91,7 +94,8 @@ class PartitionOffsets(_message.Message):
     size_bytes: int
     epochs: _containers.ScalarMap[int, int]
     diverged_at: int
-    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ..., epochs: _Optional[_Mapping[int, int]] = ..., diverged_at: _Optional[int] = ...) -> None: ...
+    end_of_earlier: int
+    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ..., epochs: _Optional[_Mapping[int, int]] = ..., diverged_at: _Optional[int] = ..., end_of_earlier: _Optional[int] = ...) -> None: ...
 
 class WrittenTimes(_message.Message):
     __slots__ = ("received_ms", "appended_us", "acknowledged_us")

@@ -74,6 +74,11 @@ def companion(topic: str, priority: str) -> str:
     return topic if priority == "normal" else f"{topic}.{priority}"
 
 
+def no_priorities_if_compacted(topic: str) -> str:
+    """Return why a message with a priority is rejected."""
+    return f"{topic!r} is compacted, and a key has one latest value only within one log; omit the priority"
+
+
 def companion_id(random_id: bytes, owner: bytes) -> bytes:
     """Return the id for a companion of the topic with the id `owner`.
 

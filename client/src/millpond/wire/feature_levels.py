@@ -207,3 +207,6 @@ FAIR_BROKERS_LEVEL: Final = 26
 """Bulk traffic takes turns (rule 80), so producers may send larger batches."""
 SHARED_THROTTLE_LEVEL: Final = 26
 """Brokers share a rebalance's throttle among its moves (rule 79). Older ones would apply no limit."""
+
+TRIMS_LEVEL: Final = 27
+"""The metadata remember how far an operator has trimmed each partition (rule G11)."""

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterator
 from dataclasses import replace
 from typing import Final
 
-from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id
+from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id, no_priorities_if_compacted
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.feature_levels import OWNERS_LEVEL
 from millpond.wire.origins import ORIGIN_NOTE
@@ -56,6 +56,8 @@ def new_companion(
         partition_count = partitions or partition_count
         if flush and flush != owner.config.flush:
             own_settings["flush"] = flush
+    elif owner.config.cleanup_policy != "delete" and not owner.config.restoring:
+        raise InvalidRequest(reason=no_priorities_if_compacted(owner.name))
     inherited = {key: value for key, value in owner.config_set if _is_inherited(key, left_out)}
     command = new_topic(
         image,

@@ -40,6 +40,7 @@ from millpond.wire.feature_levels import (
     REPLICAS_LEVEL,
     REPLICATION_LEVEL,
     ROLES_LEVEL,
+    TRIMS_LEVEL,
 )
 from millpond_broker.core.metadata import (
     balancing,
@@ -81,6 +82,7 @@ from millpond_broker.core.metadata.commands import (
     MoveCluster,
     RaiseFeatureLevel,
     ReassignPartitions,
+    RecordTrim,
     RegisterBroker,
     RemoveIssuer,
     RemoveVoter,
@@ -177,6 +179,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     RequestKeys: ISSUERS_LEVEL,
     StoreKeys: ISSUERS_LEVEL,
     AddSession: ISSUERS_LEVEL,
+    RecordTrim: TRIMS_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -202,6 +205,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     DeleteTopic: topics.delete_topic,
     AddPartitions: topics.add_partitions,
     SetTopicConfig: topics.set_topic_config,
+    RecordTrim: topics.record_trim,
     ChangePartitions: topics.change_partitions,
     Barrier: _apply_barrier,
     AddVoter: brokers.add_voter,

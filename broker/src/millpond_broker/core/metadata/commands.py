@@ -620,6 +620,17 @@ class AddSession:
     groups: tuple[str, ...] = ()
 
 
+# --- from feature level 27 ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class RecordTrim:
+    """Stores that an operator deletes the records before these offsets, as (partition, offset) pairs."""
+
+    topic_id: bytes
+    offsets: tuple[tuple[int, int], ...]
+
+
 Command = (
     InitCluster
     | RegisterBroker
@@ -663,6 +674,7 @@ Command = (
     | StoreKeys
     | AddSession
     | MoveCluster
+    | RecordTrim
 )
 """All commands that can be proposed."""
 

@@ -191,6 +191,8 @@ class TopicImage:
     partitions: tuple[PartitionImage, ...]
     queues: Mapping[str, QueueSettings] = field(default_factory=lambda: frozen({}))
     """The queue groups of the topic, sorted by name (rule Q0)."""
+    trimmed_to: Mapping[int, int] = field(default_factory=lambda: frozen({}))
+    """By partition, the offset before which an operator has chosen to delete all records (rule G11)."""
 
     def min_insync_of(self, replicas: int) -> int:
         """Return the effective minimum ISR of a partition with this many replicas (rule 6)."""

@@ -179,13 +179,18 @@ def _to_queues(values: Mapping[str, Mapping[str, str]]) -> Mapping[str, QueueSet
 
 
 def _topic_values(topic: TopicImage) -> dict[str, Any]:
-    return _queue_values("queues", topic.queues) | {
-        "name": topic.name,
-        "replicas": topic.replicas,
-        "min_insync": topic.min_insync,
-        "config": dict(topic.config_set),
-        "partitions": [_partition_values(state) for state in topic.partitions],
-    }
+    trims = {"trimmed_to": [*map(list, topic.trimmed_to.items())]} if topic.trimmed_to else {}
+    return (
+        _queue_values("queues", topic.queues)
+        | trims
+        | {
+            "name": topic.name,
+            "replicas": topic.replicas,
+            "min_insync": topic.min_insync,
+            "config": dict(topic.config_set),
+            "partitions": [_partition_values(state) for state in topic.partitions],
+        }
+    )
 
 
 def _partition_values(state: PartitionImage) -> list[Any]:
@@ -229,6 +234,7 @@ def _to_topic(topic_id: str, values: Mapping[str, Any]) -> TopicImage:
         config_set=tuple(sorted(values["config"].items())),
         partitions=tuple(_to_partition(partition) for partition in values["partitions"]),
         queues=_to_queues(values.get("queues", {})),
+        trimmed_to=frozen(dict(values.get("trimmed_to", ()))),
     )
 
 

@@ -36,9 +36,10 @@ from millpond_broker.core.metadata.commands import (
     DeleteTopic,
     Pairs,
     PartitionChange,
+    RecordTrim,
     SetTopicConfig,
 )
-from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage
+from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
@@ -91,6 +92,18 @@ def delete_topic(image: MetadataImage, _index: int, command: DeleteTopic) -> tup
     """Delete a topic. Its name can be used again."""
     topic = _topic(image, command.topic_id)
     return with_topics(image, removed=[topic.topic_id]), Applied()
+
+
+def record_trim(image: MetadataImage, _index: int, command: RecordTrim) -> tuple[MetadataImage, Applied]:
+    """Raise `trimmed_to` in existing partitions."""
+    topic = _topic(image, command.topic_id)
+    trimmed_to = dict(topic.trimmed_to)
+    for number, offset in command.offsets:
+        if number < len(topic.partitions) and offset > trimmed_to.get(number, 0):
+            trimmed_to[number] = offset
+    return with_topics(
+        image, [replace(topic, trimmed_to=frozen(dict(sorted(trimmed_to.items()))))]
+    ), Applied()
 
 
 def add_partitions(

@@ -13,6 +13,7 @@ from millpond_broker.storage.page_cache import ColdFile, ColdIndex
 from millpond_broker.storage.reading import Framed, LogReader, Readable
 from millpond_broker.storage.salvage import IndexEntry
 from millpond_broker.storage.scan import BadBatch, LogDamaged, StoredBatch
+from millpond_broker.storage.time_order import TimeScan
 from millpond_broker.storage.zero_copy import ZeroCopyBatches, find_zero_copy
 
 
@@ -139,6 +140,28 @@ class LogRead(LogState):
         UnsupportedFormat if the compression is not installed; StorageFailed.
         """
         return self._reader.find_time(timestamp, below)
+
+    def end_of_earlier(self, timestamp: int, below: int) -> int | TimeScan:
+        """Return an offset from which no record before offset `below` is older than `timestamp` (ms). If
+        timestamps are in order, it is that of `find_time`.
+
+        If a scan is returned, run it and ask again. Raises as `find_time`.
+        """
+        for segment in reversed(self._segments.as_list()):
+            start, end = max(segment.base_offset, self.log_start), min(segment.next_offset, below)
+            if start >= end or not segment.size_bytes:
+                continue
+            is_all_earlier = segment.knows_max_timestamp and (segment.max_timestamp() or 0) < timestamp
+            if is_all_earlier or segment in self._segments.replacing:
+                return end
+            order = segment.time_order
+            if order.position < segment.size_bytes and order.next_offset < end:
+                return TimeScan(self._files, segment)
+            if order.earliest_ms < timestamp:
+                # An older record after this one would exceed the segment's lateness.
+                found = self._reader.find_time(timestamp + order.lateness_ms, end, start)
+                return end if found is None else found[0]
+        return min(self.log_start, below)
 
     def index_entry_before(self, offset: int) -> IndexEntry | None:
         """Return where the index places a batch shortly before `offset`; None if it cannot be read."""

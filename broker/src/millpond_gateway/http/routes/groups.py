@@ -8,7 +8,9 @@ from urllib.parse import quote
 
 import msgspec
 
+from millpond import TopicPartition
 from millpond.errors import InvalidRequest
+from millpond.gateways import view_of, with_priorities
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of
 from millpond_gateway.http.operations import (
@@ -107,6 +109,7 @@ class OffsetChange(msgspec.Struct, kw_only=True):
     the offsets up to the end of the log.
     """
 
+    topic: str
     partition: int
     before: int | None
     after: int
@@ -219,24 +222,29 @@ async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     group = call.path.group
     topic = wanted.topic
     # Everything is read before the reset, so that a request that has changed offsets cannot fail later.
-    starts = await admin.list_offsets(topic)
-    ends = await admin.list_offsets(topic, at="end")
+    starts: dict[TopicPartition, int] = {}
+    ends: dict[TopicPartition, int] = {}
+    for name in with_priorities(topic, view_of(await gateway.cluster.client()).topics):
+        starts |= await admin.list_offsets(name)
+        ends |= await admin.list_offsets(name, at="end")
     described = await admin.describe_group(group)
-    before = {each.partition: each.committed for each in described.offsets if each.topic == topic}
+    before = {(each.topic, each.partition): each.committed for each in described.offsets}
     found = await admin.reset_offsets(
         group, topic, to=to, shift=wanted.shift, partitions=wanted.partitions, dry_run=wanted.dry_run
     )
     changes = [
         OffsetChange(
+            topic=key.topic,
             partition=key.partition,
-            before=before.get(key.partition),
+            before=before.get(key),
             after=offset,
-            lag_before=max(0, ends.get(key, 0) - max(starts.get(key, 0), before.get(key.partition) or 0)),
+            lag_before=max(0, ends.get(key, 0) - max(starts.get(key, 0), before.get(key) or 0)),
             lag_after=max(0, ends.get(key, 0) - offset),
         )
         for key, offset in found.items()
     ]
-    return Offsets(offsets={each.partition: each.after for each in changes}, changes=changes)
+    offsets = {each.partition: each.after for each in changes if each.topic == topic}
+    return Offsets(offsets=offsets, changes=changes)
 
 
 async def delete_group(gateway: Gateway, call: HttpCall) -> None:

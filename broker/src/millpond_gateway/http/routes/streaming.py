@@ -9,8 +9,8 @@ gets the new one from its beginning.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import AsyncExitStack
+from copy import deepcopy
 from typing import Final, Literal
 
 import msgspec
@@ -33,6 +33,7 @@ from millpond_gateway.http.positions import (
     parse_event_id,
     poll_with_positions,
     position_of,
+    stream_number,
 )
 from millpond_gateway.http.readers import BUFFER_BYTES
 from millpond_gateway.http.values import messages_of
@@ -64,28 +65,50 @@ class _TopicSource:
         """The ends of the partitions when the consumer was opened, until it has reached them."""
         self._poll_size = 1
         """How many records make a piece, judging by the last ones."""
-        self.event_id = EventId(topic_mark_of(topic.topic_id), {})
+        self._priority_marks: dict[int, int] = {}
+        self.event_id = EventId(topic_mark_of(topic.topic_id), {}, self._priority_marks)
         self.is_behind = True
         self.has_ended = False
 
     async def open(
-        self, start: Literal["beginning", "end"], position_in: Callable[[int], Position] | None
+        self, start: Literal["beginning", "end"], before: EventId
     ) -> Consumer[bytes | None, bytes | None]:
-        """Open the consumer, at each partition's position if there are any, and otherwise at `start`."""
-        name = self._topic.name
-        consumer = self._consumer = await self._client.consumer(
-            name, partitions=self._partitions, start=start, buffer_bytes=BUFFER_BYTES
+        """Open the consumer at the positions of an earlier id if it has any, and otherwise at `start`."""
+        client = self._client
+        consumer = self._consumer = await client.consumer(
+            self._topic.name,
+            partitions=self._partitions,
+            start=start,
+            on_gap="warn",
+            buffer_bytes=BUFFER_BYTES,
         )
-        self._ends = await self._client.admin.list_offsets(name, at="end", partitions=self._partitions)
+        self._ends = {}
+        for name in dict.fromkeys(key.topic for key in consumer.assignment):
+            self._ends |= await client.admin.list_offsets(name, at="end", partitions=self._partitions)
         for key in consumer.assignment:
-            if position_in is not None:
-                epoch = leader_epoch_of(self._client, key)
-                await _resume(consumer, key, position_in(key.partition), self._ends.get(key, 0), epoch)
-            self.event_id.positions[key.partition] = position_of(consumer, key)
+            if before.positions:
+                position = await self._position_in(before, key)
+                await _resume(consumer, key, position, self._ends.get(key, 0), leader_epoch_of(client, key))
+            self._move(key, position_of(consumer, key))
         _check_not_deleted(self._client, self._topic)
         self._forget_reached_ends(consumer)
         self.is_behind = bool(self._ends)
         return consumer
+
+    async def _position_in(self, before: EventId, key: TopicPartition) -> Position:
+        """Return where an earlier id stands in a partition as it is now."""
+        number = stream_number(self._topic.name, key)
+        mark = before.priority_marks.get(number - key.partition, before.topic_mark)
+        carrier = carrier_into(await find_topic(self._client, key.topic), mark)
+        return carrier.carry(key.partition, before.positions.get(number, Position(0)))
+
+    def _move(self, key: TopicPartition, position: Position) -> None:
+        number = stream_number(self._topic.name, key)
+        self.event_id.positions[number] = position
+        first = number - key.partition
+        if first and (topic := view_of(self._client).topics.get(key.topic)) is not None:
+            self._priority_marks[first] = topic_mark_of(topic.topic_id)
+            self.event_id.positions.setdefault(first, Position(0))
 
     def _forget_reached_ends(self, consumer: Consumer[bytes | None, bytes | None]) -> None:
         self._ends = {
@@ -96,11 +119,10 @@ class _TopicSource:
 
     async def read(self) -> bytes:
         """Return the next piece of events, which may be empty. Raises MillpondError."""
-        positions = self.event_id.positions
         consumer = self._consumer
         if consumer is None:
             _check_not_deleted(self._client, self._topic)
-            consumer = await self.open("beginning", lambda partition: positions.get(partition, Position(0)))
+            consumer = await self.open("beginning", deepcopy(self.event_id))
             if not self.is_behind:
                 return b""
         # A stream must not spend its turn waiting for records that may not exist.
@@ -115,8 +137,8 @@ class _TopicSource:
         self.is_behind = bool(self._ends) or len(polled) == self._poll_size
         messages = await messages_of(self._gateway, [each.record for each in polled])
         events = []
-        for (record, after), message in zip(polled, messages, strict=True):
-            positions[record.partition] = after
+        for each, message in zip(polled, messages, strict=True):
+            self._move(each.key, each.after)
             events.append(event(encode(message), event_id=encode_event_id(self.event_id)))
         piece = b"".join(events)
         self._poll_size = min(PIECE_BYTES * len(events) // len(piece), RECORDS_MAX) or 1
@@ -152,18 +174,14 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
     async with AsyncExitStack() as stack:
         stack.enter_context(gateway.readers.count_reader())
         topic = await find_topic(client, call.path.topic)
-        carrier = carrier_into(topic, before.topic_mark)
-
-        def position_in(partition: int) -> Position:
-            return carrier.carry(partition, before.positions.get(partition, Position(0)))
-
+        is_unrelated = carrier_into(topic, before.topic_mark).is_unrelated
         turn = await first_turn(call.request.app.state.streams, stack)
         source = _TopicSource(gateway, client, topic, wanted.partition)
         stack.push_async_callback(source.drop)
-        if carrier.is_unrelated:
-            await source.open("beginning", None)
+        if is_unrelated:
+            await source.open("beginning", EventId(None, {}))
         else:
-            await source.open(wanted.start, position_in if before.positions else None)
+            await source.open(wanted.start, before)
         # An id before the first message, so that a client that reconnects early still continues from here.
         start = event(b"{}", name=b"start", event_id=encode_event_id(source.event_id))
         # From here on, the response owns the consumer, the turn and the stream's place among the readers.

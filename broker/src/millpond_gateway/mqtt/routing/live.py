@@ -57,7 +57,9 @@ class LiveForwarder:
 
     async def open(self) -> None:
         """Start reading at the end of the topic."""
-        self._consumer = await self._client.consumer(LIVE, start="end", trouble_timeout=math.inf)
+        self._consumer = await self._client.consumer(
+            LIVE, start="end", on_gap="warn", trouble_timeout=math.inf
+        )
         self._is_read = True
         producer: Any = await self._client.producer(acks="none", buffer_bytes=8 << 20, delivery_timeout=5.0)
         self._topic = producer.topic(LIVE)

@@ -104,7 +104,9 @@ class Log:
 
     async def open(self) -> None:
         """Start reading at the end of the log."""
-        self._consumer = await self._client.consumer(MESSAGES, start="end", trouble_timeout=math.inf)
+        self._consumer = await self._client.consumer(
+            MESSAGES, start="end", on_gap="warn", trouble_timeout=math.inf
+        )
         for topic, partition in self._consumer.assignment:
             self._ensure_partition(partition)
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
@@ -255,7 +257,12 @@ class Log:
         """Yield the batches of one partition, from an offset up to its present end."""
         try:
             consumer = await self._client.consumer(
-                MESSAGES, partitions=[partition], start=offset, stop="end", buffer_bytes=1 << 20
+                MESSAGES,
+                partitions=[partition],
+                start=offset,
+                stop="end",
+                on_gap="warn",
+                buffer_bytes=1 << 20,
             )
         except OffsetOutOfRange as error:
             if error.offset <= error.log_end:

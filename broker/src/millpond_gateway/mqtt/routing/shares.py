@@ -91,6 +91,7 @@ class Share:
             group=group_of(self.name),
             start="end",
             commit="manual",
+            on_gap="warn",
             on_revoke=self._commit_before_revocation,
             trouble_timeout=math.inf,
         )

@@ -157,9 +157,9 @@ class Assignment:
         return cursor in self._touched
 
     @property
-    def has_dropped(self) -> bool:
-        """Whether some partition was lost when the group dropped this member; see `take_dropped`."""
-        return bool(self._dropped)
+    def has_in_hand(self) -> bool:
+        """Whether the program has records, and has not asked for more since."""
+        return self._in_hand is not InHand.NOTHING
 
     @property
     def has_dropped_in_hand(self) -> bool:
@@ -233,7 +233,7 @@ class Assignment:
         self._in_hand = what
 
     def asked(self) -> None:
-        """Mark the delivered records as processed, because the program asks for more or ends."""
+        """Mark the delivered records as processed, because the program asks for more."""
         self.finish_all()
         self._clear_in_hand()
 

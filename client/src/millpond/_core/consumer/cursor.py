@@ -100,6 +100,8 @@ class Cursor:
     """The range of the timestamps decoded so far. Only kept for a topic that was deleted and created again:
     name and offset do not tell its records from those of the former topic (see `Assignment.offset_after`).
     """
+    wanted_times: range | None = None
+    """If set, records with other timestamps are skipped."""
     compacted_to: int = 0
     """How far compaction may have compared keys. The record that replaced a removed one may lie up to here,
     so a reader that stops earlier can miss keys (rule 24).
@@ -171,6 +173,8 @@ class FetchedPart:
     """With OffsetOutOfRange: how many of the missing offsets were markers or aborted, and so are no lost
     records.
     """
+    is_trimmed: bool = False
+    """With OffsetOutOfRange: whether an operator has trimmed the log up to its start."""
     ends: tuple[int, int] | None = None
     """The last stable offset and the high watermark, if batches are read as they are stored."""
     aborted: Container[int] = ()

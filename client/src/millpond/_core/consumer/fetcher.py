@@ -18,8 +18,9 @@ events, and `pop` returns the next item for the user. The invariants:
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, Literal
 
 from crc32c import crc32c
 
@@ -59,6 +60,9 @@ from millpond.wire.errors import (
 from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
 from millpond.wire.record import TopicPartition
 
+OnGap = Literal["warn", "raise"] | None
+"""Whether deleted records are skipped or raise an error. None skips only what an operator has deleted."""
+
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 CORRUPT_ATTEMPTS: Final = 3
 """How often a batch with a wrong checksum is fetched before the error is raised. The network may have damaged
@@ -83,7 +87,7 @@ class Fetcher:
         self,
         *,
         buffer_bytes: int,
-        raise_on_gap: bool,
+        on_gap: OnGap,
         jitter: Callable[[], float],
         rack: str = "",
         is_stop_exact: bool = False,
@@ -100,7 +104,9 @@ class Fetcher:
         self.sessions: dict[int, FetcherSession] = {}
         self.buffer = FetchBuffer()
         self._buffer_bytes = buffer_bytes
-        self._raise_on_gap = raise_on_gap
+        self._on_gap = on_gap
+        self.group: str | None = None
+        """The reader's group, for the remedy in an error."""
         self.replan = False
         """Whether an answer has changed a cursor so that `plan` must run again. The transport resets it."""
         self.ends_moved = 0
@@ -585,6 +591,7 @@ class Fetcher:
         *,
         leader_epoch: int | None,
         is_lost: bool = False,
+        is_trimmed: bool = False,
     ) -> bool:
         """Move the cursor over a gap to `resumed_at`, and return True. If the user wants gaps raised and
         records are missing, halt the cursor with OffsetOutOfRange and return False.
@@ -594,11 +601,13 @@ class Fetcher:
         """
         offset = cursor.fetch_offset
         skipped = resumed_at - offset - hidden
-        if skipped and self._raise_on_gap:
-            key = cursor.key
+        may_skip = self._on_gap == "warn" or (self._on_gap is None and (is_lost or is_trimmed))
+        if skipped and not may_skip:
+            topic, partition = cursor.key
             error = OffsetOutOfRange(
-                topic=key.topic, partition=key.partition, offset=offset, log_start=log_start, log_end=log_end
+                topic=topic, partition=partition, offset=offset, log_start=log_start, log_end=log_end
             )
+            error.remedy = _gap_remedy(self.group, cursor.key, resumed_at, is_lost=is_lost)
             self._halt(cursor, error)
             return False
         self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at, is_lost, leader_epoch))
@@ -634,7 +643,9 @@ class Fetcher:
         """Handle a subscription that the broker has ended with an error: skip a gap, retry, or halt."""
         del session.cursors[cursor.handle]
         cursor.session = None
-        if isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
+        if cursor.follows:  # also for a gap: a follower may not know yet that it is due to a trim
+            self._fall_back_to_leader(cursor, now)
+        elif isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
             if cursor.floating:
                 cursor.fetch_offset = cursor.next_offset = error.log_start
                 cursor.fetched_epoch = cursor.read_epoch = part.leader_epoch
@@ -645,12 +656,11 @@ class Fetcher:
                 error.log_start,
                 error.log_end,
                 leader_epoch=part.leader_epoch,
+                is_trimmed=part.is_trimmed,
             ):
                 return
             cursor.retry_at = now
             cursor.place = None
-        elif cursor.follows:
-            self._fall_back_to_leader(cursor, now)
         elif error.retriable or error.refresh_metadata:
             self._record_failure(cursor, error, now)
         else:
@@ -697,6 +707,15 @@ class Fetcher:
                 self._back_off(item.cursor, now)
             return item
         return None
+
+
+def _gap_remedy(group: str | None, key: TopicPartition, resumed_at: int, *, is_lost: bool) -> str:
+    if group is None:
+        return f"To skip the deleted records, start at {resumed_at}, or pass on_gap='warn' (--on-gap warn)"
+    # A shift by 0 moves the group to the log start in each partition where it is before that.
+    where = f"--partition {key.partition} --to {resumed_at}" if is_lost else "--shift 0"
+    command = f"millpond group reset-offsets {shlex.quote(group)} --topic {key.topic} {where}"
+    return f"To skip the deleted records, stop the group's members and run: {command}"
 
 
 def _epoch_of(header: BatchHeader) -> int | None:

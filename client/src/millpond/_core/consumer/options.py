@@ -76,10 +76,10 @@ def subscription_of(
     )
 
 
-def checked_start(start: Start, subscription: Subscription) -> Start:
+def checked_start(start: Start) -> Start:
     """Check the `start` argument and return it. Raises TypeError and ValueError."""
     if isinstance(start, Mapping):
-        return checked_offsets("start", start, subscription)
+        return checked_offsets("start", start)
     _check_position("start", start, ("beginning", "end"))
     return start
 
@@ -90,17 +90,15 @@ def checked_stop(stop: Stop | None) -> Stop | None:
     return stop
 
 
-def checked_offsets(name: str, offsets: Offsets, subscription: Subscription) -> Offsets:
+def checked_offsets(name: str, offsets: Offsets) -> Offsets:
     """Check offsets by partition, and return a copy. Raises TypeError and ValueError."""
     checked: dict[TopicPartition, int] = {}
     for key, offset in offsets.items():
         match key:
-            case (str(topic), Integral() as partition) if subscription.matches(topic):
+            case (str(topic), Integral() as partition):
                 number = checked_offset(offset, f"{name}[{key}]")
                 _check_position(f"{name}[{key}]", number, ())
                 checked[TopicPartition(topic, int(partition))] = number
-            case (str(topic), Integral()):
-                raise ValueError(f"{name} has offsets of topic {topic!r}, which this consumer does not read")
             case _:
                 raise TypeError(f"the keys of {name} must be like TopicPartition('orders', 0), not {key!r}")
     return checked

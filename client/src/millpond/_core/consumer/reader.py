@@ -31,11 +31,12 @@ from millpond._core.consumer.record_batch import (
     decode_fetched,
     deserialize_batch,
     deserialize_record,
+    stamped_in,
 )
 from millpond._core.serdes import is_stateless
 from millpond.wire.batch import declared_body_bytes
 from millpond.wire.errors import DeserializationError, MillpondError
-from millpond.wire.record import BadRecord, Record, TopicPartition
+from millpond.wire.record import BadRecord, Record
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -102,8 +103,6 @@ class RecordReader(Generic[K, V]):
         """Called once with each batch that is reached. For appended batches, `catch_up` calls it."""
         self.passes_over: Callable[[FetchedBatch], bool] | None = None
         """If set, a batch for which this returns True is skipped (rule 61)."""
-        self.on_times: Callable[[TopicPartition, range], None] | None = None
-        """If set, it is called with the range of the timestamps in each decoded batch."""
         self._current: _Part | None = None
         """The current batch. Its cursor's `next_offset` moves only when the reader leaves it."""
         self._source: FetchedBatch | None = None
@@ -430,10 +429,10 @@ class RecordReader(Generic[K, V]):
         """Add one part to `_parts`."""
         is_skipped = self.passes_over is not None and self.passes_over(item)
         content = [] if is_skipped else decode_fetched(item, self._reading, form)
+        if item.cursor.wanted_times is not None:
+            content = stamped_in(item.cursor.wanted_times, content)
         if item.cursor.times is not None:
             item.cursor.times = _widen_time_range(item.cursor.times, content)
-        if self.on_times is not None and (times := _widen_time_range(range(0), content)):
-            self.on_times(item.cursor.key, times)
         is_raw = self._has_deserializers and _has_good_records(content)
         self._parts.append(_Part(item, content, item.next_offset, is_raw))
 

@@ -298,6 +298,18 @@ def decode_fetched(item: FetchedBatch, reading: Reading, form: Form) -> Records 
     return decoded.records() if form == "list" else decoded or []
 
 
+def stamped_in(times: range, content: Records | Refused) -> Records | Refused:
+    """Return those of the decoded records whose timestamps are in a range."""
+    if isinstance(content, list):
+        return [record for record in content if times.start <= record.timestamp < times.stop]
+    if isinstance(content, Refused) or content.errors:
+        return content  # a batch that cannot be decoded may have such records
+    if min(content.timestamps) in times and max(content.timestamps) in times:
+        return content
+    records = [record for record in content.records() if record.timestamp in times]
+    return records and as_batch(records, content.next_offset)
+
+
 def as_batch(records: Records, next_offset: int) -> RecordBatch[Any, Any]:
     """Return the records as columns. There must be at least one."""
     if isinstance(records, RecordBatch):

@@ -6,14 +6,18 @@ coordinator, which assigns the partitions.
 
 from __future__ import annotations
 
+import hashlib
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.member import Subscribed
-from millpond.wire.errors import UnknownPartition, UnknownTopic
+from millpond._core.queue_topics import with_priorities
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import InvalidConfig, UnknownPartition, UnknownTopic
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 
@@ -25,22 +29,34 @@ Stop = int | datetime | Literal["end"]
 """Where a consumer stops in each partition: an offset, a time or the end."""
 FLAGS: Final = {"a": re.ASCII, "i": re.IGNORECASE, "m": re.MULTILINE, "s": re.DOTALL, "x": re.VERBOSE}
 """The regex flags that change what a pattern matches, by their inline letters."""
+_OTHER_SUFFIX: Final = ".qzx"
+"""Any suffix with the shape of `DEAD_LETTERS`. A pattern that matches it has a wildcard there."""
 
 
 class Subscription(NamedTuple):
-    """Topics and partitions to read. `pattern` matches whole topic names, but never internal topics."""
+    """Topics and partitions to read. A topic includes its priority topics, unless there are `partitions`."""
 
     topics: tuple[str, ...] = ()
     pattern: re.Pattern[str] | None = None
     partitions: tuple[int, ...] | None = None
+    has_priorities: bool = True
 
-    def matches(self, topic: str) -> bool:
-        """Whether the subscription includes a topic."""
-        if topic in self.topics:
-            return True
-        if is_reserved_name(topic) or self.pattern is None:
-            return False
-        return self.pattern.fullmatch(topic) is not None
+    def names(self, known: Mapping[str, TopicView]) -> list[str]:
+        """Return the topics to read, including named ones that do not exist."""
+        names = list(self.topics)
+        if self.pattern is not None:
+            names += (name for name in known if _matches(self.pattern, name))
+        if self.has_priorities and self.partitions is None:
+            names = [each for name in names for each in with_priorities(name, known)]
+        return list(dict.fromkeys(names))
+
+
+def _matches(pattern: re.Pattern[str], topic: str) -> bool:
+    """Whether a pattern selects a topic. A wildcard does not stand for the suffix of dead letters."""
+    if is_reserved_name(topic) or not pattern.fullmatch(topic):
+        return False
+    stem = topic.removesuffix(DEAD_LETTERS)
+    return stem == topic or not pattern.fullmatch(stem + _OTHER_SUFFIX)
 
 
 class Assignment(NamedTuple):
@@ -54,7 +70,7 @@ class Assignment(NamedTuple):
 
 def assign(view: ClusterView, subscription: Subscription) -> Assignment:
     """Apply a subscription to a view. Raises UnknownPartition if a topic lacks one of its partitions."""
-    matching = [topic for name, topic in view.topics.items() if subscription.matches(name)]
+    matching = [view.topics[name] for name in subscription.names(view.topics) if name in view.topics]
     wanted = {
         TopicPartition(topic.name, partition): topic.topic_id
         for topic in matching
@@ -63,12 +79,31 @@ def assign(view: ClusterView, subscription: Subscription) -> Assignment:
     return Assignment(wanted, tuple(name for name in subscription.topics if name not in view.topics))
 
 
-def check_partitions_exist(view: ClusterView, position: object) -> None:
-    """If `position` has offsets by partition, raise UnknownTopic or UnknownPartition for a missing one."""
-    for topic, partition in position if isinstance(position, Mapping) else ():
+def check_offsets(view: ClusterView, subscription: Subscription, name: str, position: object) -> None:
+    """If the option `name` has offsets by partition, raise unless they exist in the topics to read."""
+    if not isinstance(position, Mapping):
+        return
+    names = subscription.names(view.topics)
+    for topic, partition in position:
         if topic not in view.topics:
             raise UnknownTopic(topic=topic)
+        if topic not in names:
+            raise ValueError(f"{name} has offsets of topic {topic!r}, which this consumer does not read")
         _partition_numbers(view.topics[topic], [partition])
+
+
+def check_no_priority_omitted(view: ClusterView, subscription: Subscription, stop: Offsets) -> None:
+    """Raise InvalidConfig if `stop` has all partitions of a topic, but none of one of its priority topics."""
+    counts = Counter(topic for topic, _ in stop)
+    for topic, count in counts.items():
+        if subscription.partitions is None and count == len(view.topics[topic].partitions):
+            for name in with_priorities(topic, view.topics):
+                if name not in counts:
+                    reason = (
+                        f"has no offsets for {name!r}, which holds a priority of {topic!r}; add those of"
+                        f" list_offsets({name!r}), or pass partitions= to read only normal priority"
+                    )
+                    raise InvalidConfig(key="stop", reason=reason)
 
 
 def start_in(key: TopicPartition, start: Start) -> Start:
@@ -89,16 +124,16 @@ def _partition_numbers(topic: TopicView, wanted: Sequence[int] | None) -> Sequen
 def subscribed(view: ClusterView, subscription: Subscription) -> Subscribed:
     """Return the subscription in the form that is sent to the coordinator.
 
-    The member evaluates a pattern itself, and sends the matching topics. The pattern's text only tells the
-    coordinator which members have the same subscription (rule G2), so it includes the flags and the named
-    topics.
+    The member finds the topics itself. The pattern's text only tells the coordinator which members have the
+    same subscription (rule G2). Named topics get one too, so that a priority topic that appears later is read
+    from its beginning (rule G10).
     """
-    if subscription.pattern is None:
-        return Subscribed(subscription.topics)
-    matched = tuple(sorted(name for name in view.topics if subscription.matches(name)))
-    flags = "".join(letter for letter, flag in FLAGS.items() if subscription.pattern.flags & flag)
-    text = subscription.pattern.pattern
-    if flags:
-        text = f"(?{flags}){text}"
-    pattern = "|".join((text, *map(re.escape, subscription.topics)))
-    return Subscribed(matched, pattern, max(0, view.version))
+    topics, pattern = subscription.topics, subscription.pattern
+    if pattern is None:
+        text = hashlib.sha256(" ".join(sorted(topics)).encode()).hexdigest()  # the names may be too long
+    else:
+        flags = "".join(letter for letter, flag in FLAGS.items() if pattern.flags & flag)
+        text = "|".join(
+            (f"(?{flags}){pattern.pattern}" if flags else pattern.pattern, *map(re.escape, topics))
+        )
+    return Subscribed(tuple(sorted(subscription.names(view.topics))), text, max(0, view.version))

@@ -1,35 +1,31 @@
-"""Notices when a read from a time may not return the records that the program expects.
-
-A time only chooses an offset in each partition. Retention may have deleted records after that time, and
-records with other timestamps may lie between two such offsets. The consumer logs the warnings.
-"""
+"""Reads between two times: which timestamps a consumer returns, and whether some may have expired."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from datetime import datetime
 from typing import Final
 
+from millpond._core.consumer.subscription import Offsets, Start, Stop
+from millpond.wire.batch import TIMESTAMP_MAX_MS
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import milliseconds
 
-LATE_MS_MIN: Final = 60_000
-LATE_FRACTION: Final = 0.1
-"""Records are often slightly out of order. One is far outside a range if it precedes it by both this fraction
-of the range and `LATE_MS_MIN`.
-"""
+ALL_TIMES: Final = range(-TIMESTAMP_MAX_MS, TIMESTAMP_MAX_MS + 1)
 NAMED_MAX: Final = 3
 
 
-def earliest_expected_ms(start_ms: int, stop_ms: int) -> int:
-    """Return the timestamp below which a record is far outside this range."""
-    return start_ms - max(LATE_MS_MIN, int(LATE_FRACTION * (stop_ms - start_ms)))
+def wanted_times(start: Start, stop: Stop | Offsets | None) -> range:
+    """Return the timestamps of the records that a consumer without a group returns.
 
-
-def out_of_order_warning(key: TopicPartition, early_ms: int) -> str:
-    """Return the warning for a record whose timestamp is this long before `start`."""
-    return (
-        f"{key.topic}-{key.partition} has a record from {early_ms // 1000:,} s before start=, because its"
-        " timestamps are out of order. Times choose offsets and do not filter records, so this read has rows"
-        " from outside its range and may lack others. Read a wider range, and filter by timestamp"
+    Without `stop`, a time only chooses where to start. A program that starts at offsets continues its next
+    run where this one stops, so nothing may be left out either.
+    """
+    if stop is None or isinstance(start, int | Mapping):
+        return ALL_TIMES
+    return range(
+        milliseconds(start) if isinstance(start, datetime) else ALL_TIMES.start,
+        milliseconds(stop) if isinstance(stop, datetime) else ALL_TIMES.stop,
     )
 
 

@@ -49,7 +49,7 @@ class PartitionBuffer(FetchBuffer):
             return
         if isinstance(item, FetchedGap):
             # Such a gap had only markers and aborted batches. A gap in the records arrives as an error,
-            # because of `raise_on_gap`.
+            # because of `on_gap`.
             return
         self._by_cursor.setdefault(item.cursor, deque()).append(item)
         if isinstance(item, FetchedBatch):
@@ -83,7 +83,7 @@ class PartitionFetcher(Fetcher):
         """`skips_holes`: hand out batches without records together with what follows them. `rack`: as for
         `Fetcher`.
         """
-        super().__init__(buffer_bytes=buffer_bytes, raise_on_gap=True, jitter=jitter, rack=rack)
+        super().__init__(buffer_bytes=buffer_bytes, on_gap="raise", jitter=jitter, rack=rack)
         self.buffer = PartitionBuffer()
         self._skips_holes: Final = skips_holes
         self._buffer_limit: Final = buffer_bytes

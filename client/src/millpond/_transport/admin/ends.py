@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
@@ -114,6 +115,27 @@ async def stop_offsets(
             _log.warning(warning)
         return {key: min(stop, end.high_watermark) for key, end in ends.items()}
     return {key: end.high_watermark for key, end in ends.items()}
+
+
+async def ends_of_earlier(
+    connection: Connection,
+    questions: Iterable[OffsetQuestion],
+    ends: Logs,
+    before_ms: int,
+    deadline: Deadline,
+) -> dict[TopicPartition, int]:
+    """Return offsets from which no record up to `ends` is from before a time (rule 36).
+
+    If a leader cannot tell in time, those are the `ends` themselves, which only cost more to read.
+    """
+    stops = {key: end.high_watermark for key, end in ends.items()}
+    timed = [question._replace(earlier_than=before_ms) for question in questions]
+    with suppress(OperationTimeout):
+        found = await list_offsets(connection, timed, with_time_for_one_attempt(connection, deadline))
+        for key, log in found.items():
+            if log.end_of_earlier is not None:
+                stops[key] = min(stops[key], log.end_of_earlier)
+    return stops
 
 
 async def _wait_for_open_transactions(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -33,14 +33,12 @@ async def ask_coordinator(
 async def reset_offsets(
     connection: Connection,
     group: str,
-    topic: TopicView,
+    topics: Sequence[TopicView],
     offsets: Mapping[Partition, Position],
     deadline: Deadline,
 ) -> None:
-    """Set a group's offsets in one topic. The call is repeated while the coordinator has not yet heard of the
-    topic.
-    """
-    retry = Retry(connection, deadline, topics=[topic])
+    """Set a group's offsets. The call is repeated while the coordinator has not yet heard of the topics."""
+    retry = Retry(connection, deadline, topics=topics)
     await retry.call_routed(
         partial(_require_coordinator, group), GROUPS, "ResetOffsets", reset_request(group, offsets)
     )

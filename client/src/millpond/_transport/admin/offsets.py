@@ -56,6 +56,8 @@ class OffsetQuestion(NamedTuple):
     """Ask for the size of the leader's log."""
     leader_epoch: int | None = None
     """The leader epoch that is stored beside `next_offset` (rule 3)."""
+    earlier_than: int | None = None
+    """Ask where the records from before this time end, in ms since 1970."""
 
 
 class WrittenTimes(NamedTuple):
@@ -101,6 +103,8 @@ class OffsetAnswer(NamedTuple):
     """Where the reader at `next_offset` continues, if the log has lost records that it has read."""
     broker_start: int = 0
     """A random number that is new at each start of the leader. 0 if the broker is too old."""
+    end_of_earlier: int | None = None
+    """No record from this offset on is `earlier_than` the question's time. None if the broker is too old."""
 
     def epoch_for(self, offset: int) -> int | None:
         """Return the leader epoch to store beside an offset (rule 3), or None if the offset is not committed.
@@ -206,6 +210,7 @@ async def _ask_leader(
                 shift=question.shift,
                 with_size=question.with_size,
                 leader_epoch=question.leader_epoch,
+                earlier_than=question.earlier_than,
             )
             for question in group.values()
         ]
@@ -244,6 +249,7 @@ async def _ask_leader(
                 dict(told.epochs),
                 told.diverged_at if told.HasField("diverged_at") else None,
                 response.broker_start,
+                told.end_of_earlier if told.HasField("end_of_earlier") else None,
             )
     return answers, failed
 

@@ -1,8 +1,8 @@
 """Commits a group consumer's offsets in the transactions of a producer (rule 23).
 
 A consumer is *bound* once only transactions commit its offsets. `producer=` binds it from the start, which is
-called *declared*. Otherwise the first `commit_offsets` binds it, and has to account for earlier automatic
-commits, aborts, and lost partitions. The invariants of a bound consumer:
+called *declared*. With manual commits, the first `commit_offsets` binds it, and has to account for earlier
+aborts and lost partitions. The invariants of a bound consumer:
 
 - It gives up no partition with pending records (see `assignment`) while a transaction is open.
 - After an abort, it hands out the pending records again.
@@ -26,10 +26,9 @@ from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
-from millpond._runtime.failing import is_failing
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReaderScope, ReadingTask, Stranded, stranded_scopes
-from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
+from millpond.wire.errors import CommitFenced, InvalidConfig, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:
     from millpond._transport.producer.transactional import Transactional
@@ -39,8 +38,6 @@ HOLD_SECONDS: Final = 10.0
 waited for until it ends, or until the group drops the member after a minute.
 """
 HOLD_CHECK_SECONDS: Final = 0.05
-UNDECIDED_SECONDS: Final = 60.0
-"""How long automatic commits wait for the client's first transaction, which may call `commit_offsets`."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -63,8 +60,7 @@ def forget_stranded(producer: Transactional) -> None:
 class Binding:
     """Ties a group consumer's offsets to the transactions of a producer.
 
-    `changed` is called when partitions have moved, or can be given up. `may_transact` says whether the client
-    has had a transactional producer during the consumer's life.
+    `changed` is called when partitions have moved, or can be given up.
     """
 
     def __init__(
@@ -76,7 +72,6 @@ class Binding:
         *,
         is_auto: bool,
         changed: Callable[[], None],
-        may_transact: Callable[[], bool],
     ) -> None:
         self.is_auto = is_auto
         """Whether the consumer commits automatically."""
@@ -90,9 +85,7 @@ class Binding:
         self._assignment = assignment
         self._reading_task = reading_task
         self._changed = changed
-        self._may_transact = may_transact
-        self._undecided_until: float | None = None
-        """Until when automatic commits wait for a first transaction; see `commits_by_itself`."""
+        self._was_auto = is_auto
         self._is_overtaken = False
         """Whether automatic commits may have passed pending records."""
         self._staged: dict[Partition, Position] = {}
@@ -112,34 +105,6 @@ class Binding:
         self.is_closed = False
         self._revoking: ReaderScope | None = None
         """The scope in which `on_revoke` runs, if it has stranded records; see `revoking`."""
-
-    def commits_by_itself(self) -> bool:
-        """Whether finished records may be committed automatically now.
-
-        If the client has a transactional producer, pending records may be waiting for a transaction that will
-        call `commit_offsets`. So automatic commits wait until a transaction has committed without them, or
-        for UNDECIDED_SECONDS.
-        """
-        if not self.is_auto:
-            return False
-        if not self._assignment.has_pending:
-            return True
-        now = asyncio.get_running_loop().time()
-        if self._undecided_until is None:
-            self._undecided_until = now + UNDECIDED_SECONDS
-        return now >= self._undecided_until or not self._may_transact()
-
-    def ends(self, error: BaseException | None = None) -> None:
-        """Prepare for closing. If the program is failing while automatic commits still wait for a first
-        transaction, turn them off: the last records may belong to a transaction that never came.
-        """
-        if self.is_auto and is_failing(error) and not self.commits_by_itself():
-            self.is_auto = False
-            _log.warning(
-                "group %r will read its last records again, since an error came before the client's first "
-                "transaction; if no transaction needs them, call commit() before closing",
-                self._member.group,
-            )
 
     def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
         """Let only transactions commit the offsets from now on."""
@@ -184,16 +149,16 @@ class Binding:
     # --- transactions -----------------------------------------------------------------------------------
 
     async def stage(self, producer: Transactional, writes: TransactionWrites, deadline: Deadline) -> None:
-        """Add the offsets of all delivered records to a transaction. Raises CommitFenced, TransactionAborted,
-        and the errors of a commit.
+        """Add the offsets of all delivered records to a transaction. Raises InvalidConfig, CommitFenced,
+        TransactionAborted, and the errors of a commit.
         """
-        if self.is_auto:
-            _log.warning(
-                "RECORDS CAN BE SKIPPED: commit_offsets was called for a consumer of group %r with "
-                "commit='auto', which may commit records before their transaction does; "
-                "open it with producer= or commit='manual'",
-                self._member.group,
-            )
+        if self._was_auto and not self.is_declared:
+            # The program may have read on, and automatic commits passed records that this transaction has.
+            self._is_overtaken |= self.is_auto
+            self.is_auto = False
+            await self._flush_earlier_commits(deadline)
+            reason = "commit_offsets cannot be combined with automatic commits; open the consumer with"
+            raise InvalidConfig(key="commit", reason=f"{reason} producer= or commit='manual'")
         self.bind(producer)
         self._reading_task.check_ended()
         if self._staged_in is not writes:
@@ -231,9 +196,6 @@ class Binding:
 
     def on_committed(self, writes: TransactionWrites) -> None:
         """Note that a transaction was committed."""
-        if self.is_auto and self._assignment.has_pending:
-            # A transaction has committed without the pending records, so they were not waiting for one.
-            self._undecided_until = 0.0
         if self._staged_in is writes:
             self._assignment.keep(self._staged)
             self._staged_in = None

@@ -87,10 +87,6 @@ class PartitionReleaser:
         return [reading[partition].key for partition in partitions if partition in reading]
 
     def _release(self, partitions: list[Partition]) -> None:
-        if self.is_closing:
-            should_commit = self._binding.is_auto
-        else:
-            should_commit = self._binding.commits_by_itself()
-        on_result = self._committed if should_commit else None
+        on_result = self._committed if self._binding.is_auto else None
         self._assignment.release(partitions, on_result)
         self._changed()

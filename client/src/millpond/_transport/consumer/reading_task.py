@@ -52,10 +52,6 @@ class ReadingTask:
         self._put_back = put_back
         self._interrupt = interrupt
         self._task: asyncio.Task[Any] | None = None
-        self._is_known = True
-        """False if the last request came from a helper task, so that the task with the records is
-        not known.
-        """
         self._scope = ReaderScope()
         self._is_thread = False
         self._has_left = False
@@ -81,7 +77,6 @@ class ReadingTask:
         has_claimed_task = self._is_claimed and self._task is not None
         if task is None and has_claimed_task and self._scope.has_caller:
             return  # a helper task of the one that has claimed the records
-        self._is_known = task is not None
         if task is not self._task:
             self.forget()
             self._task = task
@@ -97,7 +92,6 @@ class ReadingTask:
         if task is None or not task.done():
             return
         self.forget()
-        self._is_known = True
         self._scope.is_open = False
         error = None if task.cancelled() else task.exception()
         if error is not None:  # asyncio does not report an exception that was looked at
@@ -129,12 +123,6 @@ class ReadingTask:
         self.check_ended()
         has_reader = self._is_thread or self._task is not None
         return self._scope.has_caller or not has_reader
-
-    @property
-    def has_finished(self) -> bool:
-        """Whether the delivered records count as processed if the caller ends without an error."""
-        self.check_ended()
-        return self._is_known and self._task in (None, asyncio.current_task())
 
 
 def _calling_task() -> asyncio.Task[Any] | None:

@@ -56,7 +56,7 @@ def _parse_fields(
     "partitions",
     type=click.IntRange(min=0),
     multiple=True,
-    help="Read only this partition. Can be repeated.  [default: all]",
+    help="Read only this partition, without priority topics. Can be repeated.  [default: all]",
 )
 @click.option(
     "--from",
@@ -99,6 +99,11 @@ def _parse_fields(
     show_default=True,
     help="With uncommitted, also print records from open and aborted transactions.",
 )
+@click.option(
+    "--on-gap",
+    type=click.Choice(["warn", "raise"]),
+    help="Skip unread records that were deleted, or fail.  [default: fail, unless they were trimmed]",
+)
 @common_with(
     f"How many seconds to wait for the cluster.  [default: {TIMEOUT_SECONDS:g}; with --follow: to connect]"
 )
@@ -116,6 +121,7 @@ def command(
     fields: tuple[str, ...] | None,
     exact: bool,
     isolation: str,
+    on_gap: str | None,
 ) -> None:
     """Print records from TOPIC.
 
@@ -163,6 +169,7 @@ def command(
         "stop": until if until is not None else None if follow else "end",
         "partitions": partitions or None,
         "group": group,
+        "on_gap": on_gap,
     }
 
     async def work(client: Client) -> None:
@@ -181,7 +188,7 @@ def command(
             watching = tasks.create_task(sink.closed(), name="watching standard output")
             async with client.consumer(topic, **options) as consumer:
                 for key, end in ends.items():  # records may have come since the last ones were read
-                    await consumer.seek(topic, key.partition, offset=end)
+                    await consumer.seek(*key, offset=end)
                 await _print_records(consumer, max_records, lines, sink, commits=group is not None)
             watching.cancel()
 
@@ -257,10 +264,15 @@ async def _print_last(
     sink: Sink,
 ) -> dict[TopicPartition, int]:
     """Print the last records, and return the offsets at which the partitions have ended."""
-    from millpond.cli.last_records import batch_of, last_records  # noqa: PLC0415 - the help needs no SDK
+    from millpond._core.queue_topics import with_priorities  # noqa: PLC0415 - the help needs no SDK
+    from millpond.cli.last_records import batch_of, last_records  # noqa: PLC0415 - likewise
 
-    ends = await client.admin.list_offsets(topic, at="end", partitions=partitions or None)
-    starts = await client.admin.list_offsets(topic, partitions=[key.partition for key in ends])
+    starts: dict[TopicPartition, int] = {}
+    ends: dict[TopicPartition, int] = {}
+    for name in [topic] if partitions else with_priorities(topic, client.connection.view.topics):
+        found = await client.admin.list_offsets(name, at="end", partitions=partitions or None)
+        ends |= found
+        starts |= await client.admin.list_offsets(name, partitions=[key.partition for key in found])
     for record in await last_records(client, starts, ends, count):
         await sink.write(await lines(batch_of(record)))
     return ends
@@ -287,4 +299,6 @@ async def _print_records(
                 # The group continues after the printed records, not after the batch.
                 await consumer.seek(batch.topic, batch.partition, offset=batch.offsets[count])
         if not left:
+            if commits:
+                await consumer.commit()
             return

@@ -194,14 +194,16 @@ def reset_offsets(
             click.confirm(f"Set offsets in {topic}?", abort=True, err=True)
     if not dry_run:
         reset, related = with_client(common, partial(work, dry_run=False))
-    rows = [(key.partition, reset.old[key], offset) for key, offset in reset.new.items()]
+    rows = [(*key, reset.old[key], offset) for key, offset in reset.new.items()]
     if common.as_objects:
-        for number, old, new in rows:
-            row: dict[str, Any] = {"group": group, "topic": topic, "partition": number, "offset": new}
+        for name, number, old, new in rows:
+            row: dict[str, Any] = {"group": group, "topic": name, "partition": number, "offset": new}
             common.print_object({**row, "dry_run": dry_run, "old_offset": old})
     else:
-        columns = ("PARTITION", "OFFSET", "OLD-OFFSET", "CHANGE")
-        print_table(columns, [(number, new, old, _describe_move(old, new)) for number, old, new in rows])
+        first = 0 if any(name != topic for name, *_ in rows) else 1
+        columns = ("TOPIC", "PARTITION", "OFFSET", "OLD-OFFSET", "CHANGE")
+        cells = [(name, number, new, old, _describe_move(old, new)) for name, number, old, new in rows]
+        print_table(columns[first:], [each[first:] for each in cells])
         if dry_run:
             print("dry run: nothing was changed")
     _print_reset_notes(reset, to, related)
@@ -218,10 +220,8 @@ def _print_reset_notes(reset: _Reset, to: object, related: list[str]) -> None:
     if isinstance(to, int) and (clamped := sum(offset != to for offset in reset.new.values())):
         say(f"millpond: offset {to} is outside {counted(clamped, 'partition')}; using the nearest offset")
     for name in related:
-        if name in reset.topics:
-            # An offset or a shift means nothing in another topic.
-            advice = f"; repeat with --topic {name}" if isinstance(to, str | datetime) else ""
-            say(f"millpond: not reset: {name}, which the group also reads{advice}")
+        if name in reset.topics and not any(key.topic == name for key in reset.new):
+            say(f"millpond: not reset: {name}, which the group also reads")
     if reset.members:
         say(f"millpond: stop the group's {counted(reset.members, 'active member')} before the reset")
 

@@ -67,3 +67,8 @@ class OffsetOutOfRange(MillpondError, code=ErrorCode.OFFSET_OUT_OF_RANGE, status
         "{topic}-{partition} has no offset {offset};"
         " its records begin at {log_start} and end before {log_end}"
     )
+    remedy: str | None = None
+    """How a consumer can continue, if records were deleted before it read them."""
+
+    def __str__(self) -> str:
+        return super().__str__() + (f". {self.remedy}" if self.remedy else "")

@@ -12,9 +12,9 @@ from tests.support.fakes.leader import TOPIC_ID, Leader, cluster
 
 
 def fetcher(
-    *partitions: int, buffer_bytes: int = 1 << 20, raise_on_gap: bool = False, stop_at: int | None = None
+    *partitions: int, buffer_bytes: int = 1 << 20, on_gap: str | None = "warn", stop_at: int | None = None
 ) -> Fetcher:
-    made = Fetcher(buffer_bytes=buffer_bytes, raise_on_gap=raise_on_gap, jitter=lambda: 0.0)
+    made = Fetcher(buffer_bytes=buffer_bytes, on_gap=on_gap, jitter=lambda: 0.0)
     for partition in partitions or (0,):
         made.add(TopicPartition("t", partition), TOPIC_ID, 0, stop_at=stop_at)
     return made

@@ -20,7 +20,7 @@ class Table:
     def __init__(self, reading: Reading = Reading(), stop_at: int | None = None) -> None:  # noqa: B008 - immutable
         self.gaps: list[FetchedGap] = []
         self.divergences: list[FetchedDivergence] = []
-        self.fetcher = Fetcher(buffer_bytes=1 << 20, raise_on_gap=False, jitter=lambda: 0.0)
+        self.fetcher = Fetcher(buffer_bytes=1 << 20, on_gap="warn", jitter=lambda: 0.0)
         self.cursors = [
             self.fetcher.add(TopicPartition("t", partition), TOPIC_ID, 0, stop_at=stop_at)
             for partition in (0, 1)

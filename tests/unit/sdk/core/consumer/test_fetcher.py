@@ -371,7 +371,7 @@ def test_a_hole_within_a_stream_is_a_gap_as_far_as_the_log_start() -> None:
 
 
 def test_a_fetch_from_the_beginning_reports_no_missed_records() -> None:
-    made, log = Fetcher(buffer_bytes=1000, raise_on_gap=True, jitter=lambda: 0.0), Log()
+    made, log = Fetcher(buffer_bytes=1000, on_gap="raise", jitter=lambda: 0.0), Log()
     made.add(KEY, TOPIC_ID, 0, floating=True)
     log.append(b"a")
     log.append(b"b")
@@ -390,7 +390,7 @@ def test_a_fetch_from_the_beginning_reports_no_missed_records() -> None:
 
 
 def test_a_gap_can_raise_an_error_until_the_consumer_seeks() -> None:
-    made, log = fetcher(raise_on_gap=True), Log()
+    made, log = fetcher(on_gap="raise"), Log()
     log.append(b"a")
     log.append(b"b")
     log.trim(1)
@@ -471,7 +471,7 @@ def test_a_wrong_checksum_is_fetched_again_and_then_told() -> None:
 
 @pytest.mark.parametrize("base_offset", [2, 9, 1 << 40])
 def test_a_batch_that_cannot_stand_where_it_says_is_asked_for_again(base_offset: int) -> None:
-    made = Fetcher(buffer_bytes=1000, raise_on_gap=False, jitter=lambda: 0.0)
+    made = Fetcher(buffer_bytes=1000, on_gap="warn", jitter=lambda: 0.0)
     made.add(KEY, TOPIC_ID, 1, holes=False)
     session = opened(made)
     made.received(session, [FetchedPart(1, bytes(placed([b"b"], base_offset).data), 9, 0, None)], 0.0)
@@ -590,7 +590,7 @@ def test_a_stream_that_ended_politely_is_told_as_that() -> None:
     ("is_stop_exact", "first", "stop_at"), [(False, 1, 9), (False, 5, 9), (False, 0, 3), (True, 1, 3)]
 )
 def test_compaction_moves_the_end_but_not_a_stop_that_the_user_chose(is_stop_exact, first, stop_at) -> None:
-    made = Fetcher(buffer_bytes=1 << 20, raise_on_gap=False, jitter=lambda: 0.0, is_stop_exact=is_stop_exact)
+    made = Fetcher(buffer_bytes=1 << 20, on_gap="warn", jitter=lambda: 0.0, is_stop_exact=is_stop_exact)
     cursor = made.add(KEY, TOPIC_ID, 0, stop_at=3, holes=True)
     session = opened(made)
     made.received(

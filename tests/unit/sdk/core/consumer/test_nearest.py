@@ -24,7 +24,7 @@ def view(*, leader: int = 1, epoch: int = 0, isr: tuple[int, ...] = (1, 2, 3)) -
 
 
 def reader(rack: str = "b") -> Fetcher:
-    made = Fetcher(buffer_bytes=1 << 20, raise_on_gap=False, jitter=lambda: 0.0, rack=rack)
+    made = Fetcher(buffer_bytes=1 << 20, on_gap="warn", jitter=lambda: 0.0, rack=rack)
     made.add(KEY, TOPIC_ID, 0)
     return made
 

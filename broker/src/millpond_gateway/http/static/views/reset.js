@@ -7,8 +7,10 @@ const INPUTS = {
   offset: { label: "Offset", type: "number", min: "0", hint: "Out-of-range offsets are clamped to the log's start or end." },
   shift: { label: "Records", type: "number", hint: "Use a negative number to rewind." },
 };
+// A reset can cover the priority topics too.
+const nameOf = (row) => `${row.topic}-${row.partition}`;
 const COLUMNS = [
-  { label: "Partition", cell: (row) => row.partition },
+  { label: "Partition", cell: nameOf },
   { label: "Current offset", number: true, cell: (row) => count(row.before) },
   { label: "New offset", number: true, cell: (row) => count(row.after) },
   { label: "Current lag", number: true, cell: (row) => count(row.lag_before) },
@@ -28,13 +30,14 @@ function Changes({ changes }) {
   const moved = (sign) => plural(changes.reduce((sum, row) => sum + Math.max(0, sign * (row.lag_after - row.lag_before)), 0), "record");
   return html`
     <p role="status">The group will read <strong>${moved(1)}</strong> again, and skip <strong>${moved(-1)}</strong>.</p>
-    <${Table} label="Preview" columns=${COLUMNS} rows=${changes} rowKey=${(row) => row.partition} />`;
+    <${Table} label="Preview" columns=${COLUMNS} rows=${changes} rowKey=${nameOf} />`;
 }
 
 // Sends the offsets of the preview. The end may have moved since, and a shift that is sent twice moves twice.
-async function apply(path, topic, changes, { signal, progress }) {
+async function apply(path, changes, { signal, progress }) {
   let moved = 0;
-  for (const [to, rows] of Map.groupBy(changes, (row) => row.after)) {
+  for (const rows of Map.groupBy(changes, (row) => `${row.topic} ${row.after}`).values()) {
+    const { topic, after: to } = rows[0];
     await api("POST", path, { body: { topic, to, partitions: rows.map((row) => row.partition) }, signal });
     progress(`${plural((moved += rows.length), "partition")} moved`);
   }
@@ -52,7 +55,7 @@ export function Reset({ found, close }) {
   const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
   const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
   return html`<${Dialog} title="Reset offsets" close=${close} label="Reset" danger explicit disabled=${!changes || isInUse}
-    submit=${(_, context) => apply(path, form.topic, changes, context)} done="Offsets reset.">
+    submit=${(_, context) => apply(path, changes, context)} done="Offsets reset.">
     ${isInUse && html`<${Notice} tone="warn">The group has ${plural(found.members.length, "member")}. Stop all members first, or they will overwrite the new offsets.<//>`}
     <${Field} label="Topic" options=${topics.map((topic) => [topic, topic])} ...${bound("topic", { partition: "" })} />
     <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
