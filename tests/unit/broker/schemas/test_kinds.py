@@ -84,6 +84,19 @@ def integers(**others: Any) -> dict[str, Any]:
             proto("message A { string x = 1; }"),
             "A.x is text",
         ),
+        (
+            "PROTOBUF",
+            proto("message A { int32 x = 1; int32 y = 2; }"),
+            proto("message A { int32 y = 1; int32 x = 2; }"),
+            "A.y",
+        ),
+        ("PROTOBUF", proto("message A { int32 x = 1; }"), proto("message A { int32 x = 2; }"), "A.x"),
+        (
+            "PROTOBUF",
+            proto("message A { E e = 1; } enum E { ON = 0; OFF = 1; }"),
+            proto("message A { E e = 1; } enum E { OFF = 0; ON = 1; }"),
+            "E.OFF",
+        ),
         (  # the numbers are reserved as a range
             "PROTOBUF",
             proto("message A { int32 x = 1; int32 y = 2; int32 z = 3; }"),

@@ -1,6 +1,7 @@
 """Which changes of a Protobuf schema break readers.
 
-The rules are those of https://protobuf.dev/programming-guides/proto3/#updating.
+The rules are those of https://protobuf.dev/programming-guides/proto3/#updating. In addition, a name keeps its
+number, since its old values would otherwise be lost, or read under another name.
 """
 
 from __future__ import annotations
@@ -84,7 +85,8 @@ def reasons(writer: Sequence[pb.FileDescriptorProto], reader: Sequence[pb.FileDe
     if old.file.package != new.file.package:
         return [f"the package is {new.file.package!r}, and was {old.file.package!r}"]
     changes = _BreakingChanges(old, new)
-    return list(dict.fromkeys(changes.compare_messages(old.file.message_type, new.file.message_type, "")))
+    found = changes.compare_messages(old.file.message_type, new.file.message_type, "")
+    return list(dict.fromkeys((*found, *_renumbered_enums(old.file.enum_type, new.file.enum_type, ""))))
 
 
 class _BreakingChanges:
@@ -109,6 +111,8 @@ class _BreakingChanges:
 
     def compare_message(self, old: pb.DescriptorProto, new: pb.DescriptorProto, path: str) -> Iterator[str]:
         before, after = ({field.number: field for field in message.field} for message in (old, new))
+        yield from _renumbered(old.field, new.field, f"field {path}")
+        yield from _renumbered_enums(old.enum_type, new.enum_type, f"{path}.")
         yield from _newly_exclusive_fields(old, new, path)
         kept = {_oneof_name(old, field) for number, field in before.items() if number in after}
         names = {oneof.name for oneof in new.oneof_decl}
@@ -154,6 +158,20 @@ class _BreakingChanges:
             return
         self._seen.add((old, new))
         yield from self.compare_message(before.message, after.message, self._new.local_name(new))
+
+
+def _renumbered(old: Any, new: Any, path: str) -> Iterator[str]:
+    """Yield a reason for each field or enum value whose name has another number."""
+    before = {each.name: each.number for each in old}
+    for each in new:
+        if (number := before.get(each.name, each.number)) != each.number:
+            yield f"{path}.{each.name} has number {each.number}, and had {number}; keep it, or use a new name"
+
+
+def _renumbered_enums(old: Any, new: Any, path: str) -> Iterator[str]:
+    before = {enum.name: enum.value for enum in old}
+    for enum in new:
+        yield from _renumbered(before.get(enum.name, ()), enum.value, f"enum value {path}{enum.name}")
 
 
 def _oneof_name(message: pb.DescriptorProto, field: Field) -> str:
