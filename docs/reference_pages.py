@@ -253,7 +253,6 @@ PAGES: Final = (
             Part("_core.typed_json.Json", "converter"),
             Part("_core.type_serdes.JsonUnion", "converter"),
             Part("_core.key_forms.Plain", "converter"),
-            Part("_core.serde_warnings.SerializationWarning"),
             Part("_core.serdes.Serde", "serde"),
             Part("_core.serdes.SerdeContext"),
         ),

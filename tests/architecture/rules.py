@@ -349,6 +349,7 @@ FENCES: Final = (
     Fence(
         "msgspec",
         (
+            "millpond._core.exact_decimals",
             "millpond._core.older_records",
             "millpond._core.type_tags",
             "millpond._core.typed_json",

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from millpond._core.consumer.record_batch import RecordBatch
     from millpond._core.key_forms import Plain
     from millpond._core.keys.entries import Entry, Write
-    from millpond._core.serde_warnings import SerializationWarning
     from millpond._core.serdes import Serde, SerdeContext
     from millpond._core.type_serdes import JsonUnion
     from millpond._core.typed_json import Json
@@ -70,7 +69,6 @@ __all__ = [
     "SendResult",
     "Serde",
     "SerdeContext",
-    "SerializationWarning",
     "Table",
     "TopicPartition",
     "Transaction",
@@ -106,7 +104,6 @@ _AT_FIRST_USE = {
     "SendResult": "millpond.producer",
     "Serde": "millpond._core.serdes",
     "SerdeContext": "millpond._core.serdes",
-    "SerializationWarning": "millpond._core.serde_warnings",
     "Table": "millpond.table",
     "Transaction": "millpond.transaction",
     "VersionConflict": "millpond.wire.errors",

@@ -19,10 +19,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
 from millpond._core.avro_branches import has_ambiguous_union, with_named_branches
-from millpond._core.models import is_model, union_members
+from millpond._core.models import aliases_of, is_model, pydantic_config, union_members
 from millpond._core.nested_times import with_plain_times
 from millpond._core.serdes import SerdeContext
-from millpond._core.typed_json import Json
+from millpond._core.typed_json import Json, classes_in
+from millpond._core.unknown_fields import unwritten_key
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
 from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion
@@ -33,7 +34,7 @@ from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRecord, UnknownSchema
-from millpond.wire.protobuf import position_of
+from millpond.wire.protobuf import name_at, position_of
 from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed
 
 if TYPE_CHECKING:
@@ -60,6 +61,8 @@ __all__ = [
 
 POLL_SECONDS: Final = 5.0
 """The timeout of a blocking call to the registry. An event loop is blocked meanwhile."""
+REMEMBERED_MAX: Final = 1000
+"""How many writers' schemas a deserializer remembers."""
 BUILT_IN: Final = "google/protobuf/"
 """The path prefix of the files that come with every Protobuf compiler."""
 
@@ -114,6 +117,9 @@ class _SchemaSerde(Generic[T]):
         self._register = register
         self._versions: dict[str, SchemaVersion] = {}
         """The version with which values are written, by subject."""
+        self._written_with: dict[int, Schema | None] = {}
+        self._accepted: set[object] = set()
+        """The record prefixes whose schema is known to describe the reader's class."""
 
     async def prepare(self, topic: str, field: Literal["key", "value"] = "value") -> None:
         """Fetch the schema for writing to a topic in advance, so that sends do not block on the registry.
@@ -140,6 +146,17 @@ class _SchemaSerde(Generic[T]):
             self._fetch_writer_schema(subject, self._blocking_admin)
         )
 
+    def _schema_by_id(self, schema_id: int) -> Schema | None:
+        """Return the schema that a record was written with, or None if the registry does not have it."""
+        if schema_id not in self._written_with:
+            found = None
+            with suppress(UnknownSchema):
+                found, _ = _run_without_loop(self._blocking_admin.get_schema_by_id(schema_id))
+            if len(self._written_with) >= REMEMBERED_MAX:
+                self._written_with.clear()
+            self._written_with[schema_id] = found
+        return self._written_with[schema_id]
+
     async def _resolve_version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         """Return the version to write with: the subject's latest, or the one with the serializer's own
         schema.
@@ -162,7 +179,7 @@ class JsonSchema(_SchemaSerde[T]):
     used.
 
     Serializing the first message blocks on the registry for up to five seconds, unless you call `prepare`
-    first.
+    first. With a class, deserializing also blocks on the registry the first time it sees each schema ID.
 
     Args:
         client: A connected client, used to reach the schema registry.
@@ -171,6 +188,7 @@ class JsonSchema(_SchemaSerde[T]):
             version.
         subject: The registry subject. `None` uses the topic name followed by `-value` or `-key`.
         register: Register `schema` under the subject if it is not already there.
+        ignore_tags: Read every record as the class, even if its schema's title names another class.
     """
 
     def __init__(
@@ -180,10 +198,12 @@ class JsonSchema(_SchemaSerde[T]):
         *,
         subject: str | None = None,
         register: bool = False,
+        ignore_tags: bool = False,
     ) -> None:
         from millpond.wire import json_schema  # noqa: PLC0415 - needs the extra
 
-        self._model: Json[Any] | None = Json(schema) if is_model(schema) else None
+        self._model: Json[Any] | None = Json(schema, ignore_tags=ignore_tags) if is_model(schema) else None
+        self._checks_names = self._model is not None and not ignore_tags
         own = _schema_of(schema, "JSON") if self._model is None else cast("type", schema)
         super().__init__(client, own, subject=subject, register=register)
         self._library = json_schema
@@ -211,11 +231,27 @@ class JsonSchema(_SchemaSerde[T]):
         raise InvalidRecord(reason=f"{version.subject}: {self._library.reason_of(error)}")
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> T:
-        """Deserialize JSON, with or without a schema ID prefix."""
+        """Deserialize JSON, with or without a schema ID prefix.
+
+        Raises:
+            ValueError: The data does not match the class, or was written as another class.
+        """
         head = unframed(data)
+        if self._checks_names and head is not None and head.schema_id not in self._accepted:
+            self._check_writer(head.schema_id)
         text = data if head is None else data[head.start :]
         value: T = json.loads(text) if self._model is None else self._model.decode(text)
         return value
+
+    def _check_writer(self, schema_id: int) -> None:
+        from millpond._core.type_tags import check_tag, is_class_name  # noqa: PLC0415 - it imports msgspec
+
+        assert self._model is not None, "only a class has a name to compare"
+        if (schema := self._schema_by_id(schema_id)) is not None:
+            title = _title_of(json.loads(schema.text)) if schema.kind == "JSON" else ""
+            if is_class_name(title) and title != _title_of(self._model.schema()):
+                check_tag(self._own, title, "JsonSchema(client, ")
+            self._accepted.add(schema_id)
 
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
@@ -230,8 +266,8 @@ class JsonSchema(_SchemaSerde[T]):
 class Avro(_SchemaSerde[T]):
     """A serializer and deserializer for Avro values.
 
-    Serializing a value that violates the schema raises `InvalidRecord`, which names the field. Keys that are
-    not in the schema are omitted. A time that `datetime` cannot represent is read as a plain number, and can
+    Serializing a value that violates the schema raises `InvalidRecord`, which names the field. So does a
+    key that is not in the schema. A time that `datetime` cannot represent is read as a plain number, and can
     be written as one.
 
     If `schema` is a model class, the Avro schema follows the model's JSON form, so times, enums and bytes are
@@ -261,10 +297,14 @@ class Avro(_SchemaSerde[T]):
         import fastavro  # noqa: PLC0415 - needs the extra
 
         self._model: Json[Any] | None = Json(schema) if is_model(schema) else None
-        document = schema if self._model is None else json.dumps(avro_schema_of(self._model.schema()))
+        classes = () if self._model is None else classes_in(self._model)
+        aliases = {pydantic_config(each).get("title") or each.__name__: aliases_of(each) for each in classes}
+        document = (
+            schema if self._model is None else json.dumps(avro_schema_of(self._model.schema(), aliases))
+        )
         super().__init__(client, _schema_of(document, "AVRO"), subject=subject, register=register)
         self._without_filled_defaults = self._model and _schema_of(
-            avro_schema_of(self._model.schema(), fills_defaults=False), "AVRO"
+            avro_schema_of(self._model.schema(), aliases, fills_defaults=False), "AVRO"
         )
         """The schema that earlier releases derived from the model. A subject that has it keeps using it."""
         self._library = fastavro
@@ -287,7 +327,6 @@ class Avro(_SchemaSerde[T]):
         """
         version = self._writer_schema(ctx)
         schema = self._parsed[version.id]
-        output = io.BytesIO()
         plain = value if self._model is None else json.loads(self._model.encode(value, ctx))
         try:
             # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
@@ -298,12 +337,23 @@ class Avro(_SchemaSerde[T]):
                 self._library.validate(plain, schema, raise_errors=True)
             if version.id in self._ambiguous:
                 plain = with_named_branches(self._ambiguous[version.id], plain, value)
-            self._library.schemaless_writer(output, schema, plain)
+            data = self._write(schema, plain)
         except self._library.validation.ValidationError as error:
             raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None
         except Exception as error:  # whatever the library raises for a value that does not fit
             raise InvalidRecord(reason=f"{version.subject}: the value does not fit: {error}") from None
-        return framed(version.id, output.getvalue())
+        return framed(version.id, data)
+
+    def _write(self, schema: Any, plain: Any) -> bytes:
+        """Encode a valid value. Raises ValueError for a key that the schema lacks."""
+        try:
+            self._library.schemaless_writer(output := io.BytesIO(), schema, plain, strict_allow_default=True)
+        except ValueError:  # strict mode also rejects a value that omits a nullable field, which is no loss
+            self._library.schemaless_writer(output := io.BytesIO(), schema, plain)
+            written = self._library.schemaless_reader(io.BytesIO(output.getvalue()), schema)
+            if path := unwritten_key(plain, written):
+                raise ValueError(f"the schema has no such field; add or omit it - at `{path}`") from None
+        return output.getvalue()
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> T:
         """Deserialize an Avro value.
@@ -377,7 +427,7 @@ class Protobuf(_SchemaSerde[M]):
     The schema is the class's `.proto` file.
 
     Serializing the first message blocks on the registry for up to five seconds, unless you call `prepare`
-    first.
+    first. Deserializing also blocks on the registry the first time it sees each schema ID.
 
     Args:
         client: A connected client, used to reach the schema registry.
@@ -385,6 +435,7 @@ class Protobuf(_SchemaSerde[M]):
         subject: The registry subject. `None` uses the topic name followed by `-value` or `-key`.
         register: Register the schema under the subject if it is not already there. Each imported file is
             registered under a subject named after that file.
+        ignore_tags: Read every record as `message`, even if it was written as a message with another name.
     """
 
     def __init__(
@@ -394,8 +445,10 @@ class Protobuf(_SchemaSerde[M]):
         *,
         subject: str | None = None,
         register: bool = False,
+        ignore_tags: bool = False,
     ) -> None:
         self._message = message
+        self._checks_names = not ignore_tags
         self._position = position_of(message.DESCRIPTOR)
         super().__init__(client, None, subject=subject, register=register)
 
@@ -414,10 +467,29 @@ class Protobuf(_SchemaSerde[M]):
         return framed(self._writer_schema(ctx).id, value.SerializeToString(), self._position)
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> M:
-        """Deserialize a message."""
-        _, start = position_in(data, _parse_schema_prefix(data).start)
+        """Deserialize a message.
+
+        Raises:
+            ValueError: The data has no schema ID, or was written as a message with another name.
+        """
+        schema_id, start = _parse_schema_prefix(data)
+        position, start = position_in(data, start)
+        if self._checks_names and (schema_id, position) not in self._accepted:
+            self._check_writer(schema_id, position)
         found: M = self._message.FromString(data[start:])
         return found
+
+    def _check_writer(self, schema_id: int, position: tuple[int, ...]) -> None:
+        if (schema := self._schema_by_id(schema_id)) is not None:
+            own = self._message.DESCRIPTOR
+            name = own.full_name.removeprefix(f"{own.file.package}.")
+            written = name_at(schema.descriptor, position) if schema.kind == "PROTOBUF" else schema.kind
+            if written != name:
+                raise ValueError(
+                    f"expected {name}, but the record was written as {written}. To read every record as "
+                    f"{name}, as after a rename, pass Protobuf(client, {name}, ignore_tags=True)"
+                )
+            self._accepted.add((schema_id, position))
 
     async def _resolve_version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         return await self._resolve_proto_file(self._message.DESCRIPTOR.file, subject, admin)
@@ -455,6 +527,16 @@ def _schema_of(schema: object, kind: Kind) -> Schema | None:
     if union_members(schema):
         raise TypeError(f"a schema is one class, not {schema}; put the union in a field of a Pydantic model")
     return Schema(text=schema if isinstance(schema, str) else json.dumps(schema), kind=kind)
+
+
+def _title_of(document: Any) -> str:
+    """Return the title of a JSON Schema's root, which may be a reference to one of its definitions."""
+    with suppress(LookupError, TypeError, AttributeError):
+        root = document
+        for key in () if "title" in document else document["$ref"].split("/")[1:]:
+            root = root[key]
+        return str(root["title"])
+    return ""
 
 
 def _parse_schema_prefix(data: bytes) -> Framed:

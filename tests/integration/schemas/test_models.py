@@ -9,6 +9,7 @@ import math
 from dataclasses import field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
@@ -19,7 +20,8 @@ import pytest
 
 from millpond import Json, Plain, SerdeContext, embedded
 from millpond.errors import DeserializationError, IncompatibleSchema, InvalidRecord
-from millpond.serde import Avro, JsonSchema
+from millpond.serde import Avro, JsonSchema, Protobuf
+from millpond.v1 import schemas_pb2
 from millpond.wire.avro.from_json_schema import avro_schema_of
 from tests.integration.schemas.models import Item, Order, Price, price_of
 from tests.support.waiting import block_until
@@ -319,12 +321,73 @@ async def test_an_avro_subject_keeps_the_schema_of_an_earlier_release_and_gains_
         assert [record.value async for record in consumer] == [new(id=sales[0].id, tags=["a"]), sales[1]]
 
 
+async def test_a_bare_uuid_is_rejected_wherever_keys_are_written(client, name, tmp_path):
+    with embedded.open(tmp_path / "queue", config={"cleanup_policy": "compact"}) as queue:
+        for make in client.producer, partial(client.table, name), queue.table:
+            with pytest.raises(TypeError, match="Plain"):
+                make(key_serializer=UUID)
+
+
+@pytest.mark.parametrize("serde", [JsonSchema, Avro])
+@pytest.mark.parametrize("make", [make_dataclass, lambda name, _: pydantic.create_model(name, id=(int, ...))])
+async def test_a_schema_of_another_class_is_read_only_through_an_alias(client, name, serde, make):
+    returned, paid, renamed = (make(each, [("id", int)]) for each in ("Returned", "Paid", "Refunded"))
+    renamed.__aliases__ = ["Returned"]
+    context = SerdeContext(name, "value")
+    data = serde(client, returned, register=True).encode(returned(id=7), context)
+    reader = serde(client, paid)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="Returned"):
+            reader.decode(data, context)
+    successor = serde(client, renamed, register=True)
+    assert successor.decode(data, context) == renamed(id=7)
+    assert successor.decode(successor.encode(renamed(id=8), context), context) == renamed(id=8)
+    if serde is JsonSchema:
+        assert JsonSchema(client, paid, ignore_tags=True).decode(data, context) == paid(id=7)
+
+
+async def test_a_title_in_prose_names_no_class(client, name):
+    context = SerdeContext(name, "value")
+    data = JsonSchema(client, {"title": "What a thing costs"}, register=True).encode({"cents": 5}, context)
+    assert JsonSchema(client, Price).decode(data, context) == Price(5)
+
+
+async def test_a_protobuf_message_is_not_read_as_another(client, name):
+    context = SerdeContext(name, "value")
+    sent, other = schemas_pb2.GetSchemaRequest(id=7), schemas_pb2.GetSchemaVersionRequest
+    data = Protobuf(client, type(sent), register=True).encode(sent, context)
+    assert Protobuf(client, type(sent)).decode(data, context) == sent
+    with pytest.raises(ValueError, match="GetSchemaRequest"):
+        Protobuf(client, other).decode(data, context)
+    assert isinstance(Protobuf(client, other, ignore_tags=True).decode(data, context), other)
+
+
+async def test_avro_rejects_an_unknown_key_at_any_depth_but_not_an_omitted_null(client, name):
+    line = {"type": "record", "name": "Line", "fields": [{"name": "count", "type": "int", "default": 1}]}
+    fields = [
+        {"name": "note", "type": ["null", "string"]},
+        {"name": "lines", "type": {"type": "array", "items": ["null", line]}},
+    ]
+    avro = Avro(client, {"type": "record", "name": "Cart", "fields": fields}, register=True)
+    context = SerdeContext(name, "value")
+    for note in {}, {"note": None}:
+        data = avro.encode({"lines": [{}, ("Line", {"count": 2})], **note}, context)
+        assert avro.decode(data, context) == {"note": None, "lines": [{"count": each} for each in (1, 2)]}
+        for wrong in (
+            {"lines": [], "cuont": 2},
+            {"lines": [{"cuont": 2}]},
+            {"lines": [("Line", {"cuont": 2})]},
+        ):
+            with pytest.raises(InvalidRecord, match="cuont"):
+                avro.encode(wrong | note, context)
+
+
 async def test_a_table_leaves_out_keys_of_the_other_form(client, name, tmp_path):
     plain, quoted = UUID(int=1), UUID(int=2)
     keys = [str(plain).encode(), Json(UUID).encode(quoted)]
     forms = [
         ({"key_serializer": Plain(UUID), "key_deserializer": Plain(UUID)}, [plain]),
-        ({"key_serializer": UUID, "key_deserializer": UUID}, [quoted]),
+        ({"key_serializer": Json(UUID), "key_deserializer": UUID}, [quoted]),
     ]
     await client.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
     async with client.producer() as producer:

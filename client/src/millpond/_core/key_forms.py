@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 from enum import Enum
-from typing import Any, Final, Generic, Literal, TypeVar, get_origin
+from typing import Any, Final, Generic, Literal, TypeVar, get_args, get_origin
 
-from millpond._core.models import bare_type
-from millpond._core.serde_warnings import warn_once
+from millpond._core.models import bare_type, union_members
 from millpond._core.typed_json import Json
 
 T = TypeVar("T")
@@ -69,26 +68,15 @@ class Plain(Generic[T]):
 
 
 class Quoted:
-    """The Serde of a bare type that has both forms. It writes JSON, and also reads plain keys."""
+    """The Serde of a bare type that has both forms. It writes values as JSON, and also reads plain keys."""
 
     def __init__(self, annotation: Any) -> None:
-        self._annotation = annotation
         self._json: Json[Any] = Json(annotation)
         self._plain: Plain[Any] = Plain(annotation)
 
     def encode(self, value: object, ctx: object = None, /) -> bytes:
         """Return the JSON of a value. Raises InvalidRecord."""
-        data = self._json.encode(value, ctx)
-        if data.startswith(b'"') and getattr(ctx, "field", None) == "key":
-            name = getattr(self._annotation, "__name__", self._annotation)
-            warn_once(
-                ("quotes", name),
-                f"{name} keys are written in JSON's quotes, so they go to other partitions than the same "
-                f"keys sent as strings. Pass key_serializer=millpond.Plain({name}) to omit the quotes, or "
-                f"millpond.Json({name}) to keep them without this warning. Switching to Plain moves keys to "
-                "other partitions, and a table no longer finds its existing keys",
-            )
-        return data
+        return self._json.encode(value, ctx)
 
     def decode(self, data: bytes, ctx: object = None, /) -> Any:
         """Return the value of some JSON, or of a plain key. Raises ValueError."""
@@ -136,6 +124,32 @@ def has_plain_form(annotation: Any) -> bool:
     if not isinstance(kind, type):
         return get_origin(kind) is Literal
     return issubclass(kind, Enum) or kind.__module__ in _MODULES
+
+
+def check_key_type(annotation: Any) -> None:
+    """Raise TypeError for a bare type whose keys would be written in JSON's quotes."""
+    if _may_be_quoted(annotation):
+        kind = bare_type(annotation)
+        name = kind.__name__ if isinstance(kind, type) else kind
+        plain = f"millpond.Plain({name})" if has_plain_form(kind) else "a function that returns bytes"
+        raise TypeError(
+            f"key_serializer={name} would write keys in JSON's quotes, and so to other partitions than the "
+            f"same keys from other clients. For a new topic or table, pass {plain}. For one that has such "
+            f"keys already, pass millpond.Json({name})"
+        )
+
+
+def _may_be_quoted(annotation: Any) -> bool:
+    kind = bare_type(annotation)
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _may_be_quoted(kind.model_fields["root"].annotation)
+    if get_origin(kind) is Literal:
+        parts = [type(each) for each in get_args(kind)]
+    elif isinstance(kind, type) and issubclass(kind, Enum):
+        parts = [type(each.value) for each in kind]
+    else:
+        parts = union_members(kind)
+    return any(map(_may_be_quoted, parts)) if parts else kind in (str, bytes) or has_plain_form(kind)
 
 
 def one_form(serializer: object, deserializer: object) -> Any:

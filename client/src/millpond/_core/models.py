@@ -80,6 +80,18 @@ def matching_name(tag: str, names: Collection[str]) -> str | None:
     return similar[0] if len(similar) == 1 else None
 
 
+def aliases_of(kind: Any) -> tuple[str, ...]:
+    """Return the former names of a class, from its own `__aliases__`."""
+    aliases = vars(getattr(kind, "__origin__", kind)).get("__aliases__", ())
+    return (aliases,) if isinstance(aliases, str) else tuple(aliases)
+
+
+def names_of(models: Collection[Any]) -> dict[str, Any]:
+    """Return the classes by their names and aliases. A name wins over another class's alias."""
+    former = {alias: model for model in models for alias in aliases_of(model)}
+    return former | {model.__name__: model for model in models}
+
+
 def json_names(kind: Any) -> dict[str, str] | None:
     """Map each JSON key that a class reads to the attribute that it sets. None if it is not a model."""
     if hasattr(kind, "__pydantic_validator__"):

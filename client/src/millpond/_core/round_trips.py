@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from datetime import datetime
-from enum import Enum
-from numbers import Number
 from typing import Any
 
-from millpond._core.arrays import is_numpy
 from millpond._core.model_unions import Rivals
 from millpond._core.models import is_model
-from millpond._core.strings import is_string_like
 
 
 def check_nothing_lost(sent: Any, read: Any, path: str) -> None:
@@ -71,27 +66,6 @@ def check_union_members(sent: Any, read: Any, rivals: Rivals, path: str) -> None
         check_union_members(sent_part, read_part, rivals, f"{path}.{name}")
 
 
-def changes(sent: Any, read: Any, path: str) -> Iterator[str]:
-    """Describe how a value changes. A conversion to the annotated type, as from a tuple, is no change."""
-    sent_parts, read_parts = _parts_of(sent), _parts_of(read)
-    if is_other_model(sent, read):
-        yield f"`{path}` is sent as {type(sent).__name__} and read as {type(read).__name__}"
-    elif not (sent_parts or read_parts):
-        if type(read) is str and not isinstance(sent, str | Enum) and not is_string_like(sent):
-            yield f"`{path}` is sent as {type(sent).__name__} and read as str"
-        elif _are_comparable(sent, read) and sent != read and repr(sent) != repr(read):  # as with NaN
-            yield f"`{path}` is changed again by a validator or `__post_init__`"
-    elif isinstance(sent, list | tuple) and isinstance(read, list | tuple) and len(sent) != len(read):
-        yield f"the length of `{path}` changes"
-    elif not isinstance(read, set | frozenset):
-        fields = getattr(type(sent), "model_fields", {})
-        for name, part in sent_parts.items():
-            if name in read_parts and not (name in fields and _is_excluded(fields[name])):
-                yield from changes(part, read_parts[name], f"{path}.{name}")
-            elif name not in read_parts and type(sent) is not type(read) and is_model(type(read)):
-                yield f"`{path}.{name}` is dropped, since {type(read).__name__} has no such field"
-
-
 def is_other_model(sent: object, read: object) -> bool:
     """Whether both are models, of classes that have neither the same name nor a subclass relation."""
     is_related = isinstance(sent, type(read)) or isinstance(read, type(sent))
@@ -99,15 +73,8 @@ def is_other_model(sent: object, read: object) -> bool:
     return are_models and not is_related and type(sent).__name__ != type(read).__name__
 
 
-def _are_comparable(sent: object, read: object) -> bool:
-    if isinstance(sent, datetime) and str(sent) == str(read):
-        return False  # in the hour that repeats when summer time ends, `==` is false between zones
-    if isinstance(sent, Number) and isinstance(read, Number):  # such as an int for a float
-        return type(sent) in (type(read), int)
-    return type(sent) is type(read) and not is_numpy(type(sent)) and type(sent).__eq__ is not object.__eq__
-
-
-def _is_excluded(field: Any) -> bool:
+def is_excluded_field(field: Any) -> bool:
+    """Whether a Pydantic field is declared not to be written."""
     return bool(field.exclude or getattr(field, "exclude_if", None))
 
 
@@ -117,10 +84,24 @@ def _check_pydantic_fields(sent: Any, read: Any, path: str) -> None:
         raise TypeError(f"{names}; give the union a discriminator - at `{path}`")
     fields = type(sent).model_fields
     for name in sorted({*fields, *sent.model_fields_set} - read.model_fields_set):
-        is_excluded = name in fields and _is_excluded(fields[name])
+        is_excluded = name in fields and is_excluded_field(fields[name])
         if not is_excluded and getattr(sent, name) != getattr(read, name, None):
             reason = "it belongs to a subclass, or is written under a name that is not read"
             raise ValueError(f"a field would be lost: {reason} - at `{path}.{name}`")
+
+
+def check_same_bytes(one: Any, other: Any, path: str) -> None:
+    """Raise ValueError if the two libraries' readings of a record have different `bytes` in a field."""
+    if isinstance(one, bytes | bytearray) and one != other:
+        raise ValueError(
+            "the record does not show whether its bytes are Base64, as before the class gained a field that "
+            "needs Pydantic, or text; annotate them as pydantic.Base64Bytes, or for text declare the class "
+            f"with pydantic.dataclasses.dataclass - at `{path}`"
+        )
+    other_parts = _parts_of(other)
+    for name, part in _parts_of(one).items():
+        if name in other_parts:
+            check_same_bytes(part, other_parts[name], f"{path}.{name}")
 
 
 def check_no_set(key: Any, path: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from millpond._core.key_forms import Plain, Quoted, has_plain_form, one_form
+from millpond._core.key_forms import Plain, Quoted, check_key_type, has_plain_form, one_form
 from millpond._core.models import is_model, takes_bytes
 from millpond._core.type_serdes import JsonUnion, Text, UnionOf, serde_of, serde_type
 from millpond._core.typed_json import Json
@@ -81,7 +81,10 @@ def encode_with(serializer: Serializer[Any], what: str) -> Encode:
             f"{what}= got a class that is made from bytes, so as a deserializer it would not read JSON; "
             "pass millpond.Json(the class) for both"
         )
-    return _function_of(serde_of(given) or given, "encode", what)
+    serde = serde_of(given)
+    if what == "key_serializer" and isinstance(serde, Json | Quoted):
+        check_key_type(given)
+    return _function_of(serde or given, "encode", what)
 
 
 def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:

@@ -20,6 +20,7 @@ from millpond._core.models import (
     is_model,
     json_names,
     matching_name,
+    names_of,
     takes_bytes,
     underlying_type,
     union_members,
@@ -64,7 +65,8 @@ class JsonUnion(Generic[T]):
     """A JSON serializer and deserializer for a union of models.
 
     It stores each value's class name in the `"@type"` field. Wherever a serializer is expected,
-    `Paid | Refunded` is shorthand for `JsonUnion(Paid | Refunded)`.
+    `Paid | Refunded` is shorthand for `JsonUnion(Paid | Refunded)`. A renamed class lists its former names in
+    the class attribute `__aliases__`.
 
     Args:
         union: A union of dataclasses, Pydantic models or msgspec structs with distinct names.
@@ -89,6 +91,8 @@ class JsonUnion(Generic[T]):
         self._by_name: dict[str, Json[Any]] = {model.__name__: Json(model) for model in models}
         if len(self._by_name) < len(models):
             raise TypeError(f"the classes of {self._name} need different names")
+        self._names = {tag: model.__name__ for tag, model in names_of(models).items()}
+        """The class name for each name and alias."""
         if untagged is not None and untagged not in models:
             raise TypeError(f"untagged= must be one of {self._name}, not {untagged!r}")
         self._untagged = None if untagged is None else self._by_name[untagged.__name__]
@@ -145,9 +149,9 @@ class JsonUnion(Generic[T]):
         from millpond._core.type_tags import parse_tagged  # noqa: PLC0415 - it imports msgspec
 
         tag = str(fields.pop(TAG))
-        if (name := matching_name(tag, self._by_name)) is None:
-            raise ValueError(f"expected {self._name}, not {tag}")
-        member = self._by_name[name]
+        if (name := matching_name(tag, self._names)) is None:
+            raise ValueError(f"expected {self._name}, not {tag}; add it to the union, or to `__aliases__`")
+        member = self._by_name[self._names[name]]
         if member._has_tag_field:  # noqa: SLF001 - not for users
             return member.decode(data)
         # `fields` has rounded numbers, so it serves only for what strict JSON forbids, such as NaN.

@@ -7,13 +7,32 @@ Each is imported when it is first needed.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    NamedTuple,
+    TypeVar,
+    cast,
+    get_args,
+    get_origin,
+    overload,
+)
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
-from millpond._core.model_unions import Rivals, aliases_in, belongs_to_rival, given_fields, rivals_in
+from millpond._core.model_unions import (
+    Rivals,
+    aliases_in,
+    belongs_to_rival,
+    given_fields,
+    rivals_in,
+    schema_nodes,
+)
 from millpond._core.models import (
     TAG,
     bare_type,
@@ -21,23 +40,24 @@ from millpond._core.models import (
     is_pydantic,
     json_names,
     matching_name,
+    names_of,
     underlying_type,
     union_members,
 )
 from millpond._core.nested_times import with_plain_times
 from millpond._core.plain_values import PlainTests
 from millpond._core.round_trips import (
-    changes,
     check_no_set,
     check_nothing_lost,
+    check_same_bytes,
     check_same_classes,
     check_union_members,
     non_finite_floats,
 )
-from millpond._core.serde_warnings import warn_once, was_warned
 from millpond._core.sql_models import validate_tables
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import Matters, unknown_field, unless_accepted
+from millpond._core.value_changes import check_unchanged, has_partial_equality
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
@@ -46,17 +66,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-WITHOUT_WARNING: Final = object()
-"""The context for `Json.encode` in tasks, which restore a changed value or issue their own warning."""
-
 _QUOTED_TAG: Final = f'"{TAG}"'.encode()
 _TAG_START: Final = ord(TAG[0])
 """Searching for one byte is ten times as fast as searching for the tag."""
-_UNKNOWN_FORM: Final = (
-    "a record of {name} does not show whether it was written before the class gained a field that needs "
-    "Pydantic, so its `bytes` were read as text. If older records store them as Base64, annotate them as "
-    "pydantic.Base64Bytes"
-)
 
 
 class Json(Generic[T]):
@@ -74,6 +86,9 @@ class Json(Generic[T]):
     quotes, or for a class whose constructor takes only bytes, which would otherwise be called with the
     record's bytes. `Json` writes no `"@type"` tag: for a union of models, use `JsonUnion`.
 
+    A record whose `"@type"` names another class is invalid. A renamed class lists its former names in the
+    class attribute `__aliases__`.
+
     Args:
         annotation: The type of the values.
         ignore_tags: Read every record as the annotated class, even if its `"@type"` names another class.
@@ -81,6 +96,8 @@ class Json(Generic[T]):
     Raises:
         TypeError: The annotation cannot be represented as JSON.
     """
+
+    _rejects_changes = True
 
     @overload
     def __init__(self, annotation: type[T], *, ignore_tags: bool = False) -> None: ...
@@ -99,14 +116,14 @@ class Json(Generic[T]):
         """Like `_dump`, for a value whose types `_is_plain` has checked."""
         self._load: Callable[[bytes], T]
         """Decodes what `_dump` writes."""
-        self._read: Callable[[bytes], T]
-        """Decodes what anyone has written, without looking at a tag."""
+        self._is_simple = True
+        """Whether `_load` also decodes what others have written."""
         self._needs_pydantic = False
         """Whether msgspec has rejected the annotation."""
         if not is_pydantic(annotation):
             try:
                 self._dump = self._dump_plain = msgspec.json.Encoder(enc_hook=_encode_nested).encode
-                self._read = self._load = _msgspec_loader(annotation)
+                self._load = _msgspec_loader(annotation)
             except (TypeError, NameError):
                 if not _is_known_to_pydantic(annotation):
                     raise
@@ -121,8 +138,21 @@ class Json(Generic[T]):
         # they can complete a model with forward references, though.
         is_complete = getattr(adapter, "pydantic_complete", False)
         self._load = (adapter.validator if is_complete else adapter).validate_json
-        is_simple = is_complete and not self._rivals and self._older is None
-        self._read = self._load if is_simple else self._read_either_form
+        self._is_simple = is_complete and not self._rivals and self._older is None
+
+    @cached_property
+    def _read(self) -> Callable[[bytes], T]:
+        """Decodes what anyone has written, without looking at a tag."""
+        from millpond._core.exact_decimals import with_exact_decimals  # noqa: PLC0415 - it imports msgspec
+
+        read = self._load if self._is_simple else self._read_either_form
+        pattern = self._contents.rounded_numbers
+        return read if pattern is None else with_exact_decimals(read, pattern)
+
+    @cached_property
+    def _contents(self) -> _Contents:
+        find = _shared_contents if isinstance(self._annotation, type) else _new_contents
+        return find(self._annotation, needs_pydantic=self._needs_pydantic)
 
     @cached_property
     def _rivals(self) -> Rivals:
@@ -141,18 +171,20 @@ class Json(Generic[T]):
         return None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return partial(Json, ignore_tags=self._ignores_tags), (self._annotation,)
+        return partial(type(self), ignore_tags=self._ignores_tags), (self._annotation,)
 
     def encode(self, value: T, ctx: object = None, /) -> bytes:
         """Serialize a value as JSON.
 
         Values that a reader would not get back are rejected:
 
+        - another class, or a field that the class lacks
+        - a value that a validator or `__post_init__` would change again
+        - in a model's `Any` field, a value that JSON has no type for, such as a `Decimal`
         - NaN and infinity
-        - in a Pydantic model: a secret without a serializer, a subclass's field, an ambiguous union member,
-          or a one-way alias
+        - in a Pydantic model: a secret without a serializer, an ambiguous union member, or a one-way alias
 
-        If a value would be read back changed in any other way, a `SerializationWarning` is issued once.
+        A plain `dict` or `list` is plain JSON, so its times, UUIDs and decimals are read as strings.
 
         Args:
             value: A value of the annotated type.
@@ -168,10 +200,15 @@ class Json(Generic[T]):
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
         data, read, is_equal = self._round_trip(value, ctx)
-        subject = "change", self._name
-        is_checked = not (is_equal or ctx is WITHOUT_WARNING or was_warned(subject))
-        if is_checked and (change := next(changes(value, read, "$"), None)):
-            warn_once(subject, f"a value of {self._name} is not read as it was sent: {change}")
+        is_same = is_equal and type(read) is type(value) and self._contents.has_full_equality
+        if self._rejects_changes:
+            try:
+                if not (is_same or self._contents.is_plain_json):
+                    check_unchanged(value, read)
+                if self._needs_pydantic and (older := self._read_older(data)[0]) is not None:
+                    check_same_bytes(older, read, "$")
+            except (ValueError, RecursionError) as error:
+                raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
         return data
 
     @cached_property
@@ -238,7 +275,7 @@ class Json(Generic[T]):
         return TAG in (json_names(getattr(self._annotation, "__origin__", self._annotation)) or ())
 
     def _decode_tagged(self, data: bytes) -> T:
-        from millpond._core.type_tags import check_tag, parse_tagged  # noqa: PLC0415 - it imports msgspec
+        from millpond._core.type_tags import check_tag, is_class_name, parse_tagged  # noqa: PLC0415 - it imports msgspec
 
         tagged = parse_tagged(data) if self._models else None
         if tagged is None:
@@ -247,13 +284,14 @@ class Json(Generic[T]):
         if member is not None:
             value: T = member._read(data if member._has_tag_field else tagged.without_tag())  # noqa: SLF001 - of this class
             return value
-        is_own = matching_name(tagged.name, [self._models[0].__name__]) is not None
-        if not (is_own or tagged.is_class_name):
+        is_own = matching_name(tagged.name, names_of(self._models[:1])) is not None
+        if not (is_own or is_class_name(tagged.name)):
             return self._read(data)
         if not self._ignores_tags:
             if len(self._models) > 1:
                 raise ValueError(f"expected {self._name}, not {tagged.name}")
-            check_tag(self._models[0], tagged)
+            if TAG not in (json_names(getattr(self._models[0], "__origin__", self._models[0])) or ()):
+                check_tag(self._models[0], tagged.name)
         with suppress(ValueError):
             return self._read(data)
         return self._read(tagged.without_tag())  # the model may forbid unknown fields
@@ -267,9 +305,9 @@ class Json(Generic[T]):
 
     def _member(self, name: str) -> Json[Any] | None:
         """Return the converter of the union's member with this name."""
-        members = self._models if len(self._models) > 1 else ()
-        found = matching_name(name, {each.__name__ for each in members})
-        return next((_converter(each) for each in members if each.__name__ == found), None)
+        members = names_of(self._models if len(self._models) > 1 else ())
+        found = matching_name(name, members)
+        return None if found is None else _converter(members[found])
 
     def _read_older(self, data: bytes) -> tuple[T | None, bool]:
         """Return the value as msgspec would have written it, or None; and whether it certainly did."""
@@ -298,8 +336,8 @@ class Json(Generic[T]):
         value = self._load(data)
         if self._rivals and (path := self._dropped_field(data, value, self._belongs_to_rival)):
             raise ValueError(f"the only member of the union that fits has no such field - at `{path}`")
-        if older is not None and not _are_equal(older, value):
-            warn_once(("form", self._name), _UNKNOWN_FORM.format(name=self._name))
+        if older is not None and self._rejects_changes:
+            check_same_bytes(older, value, "$")
         return value
 
     def _belongs_to_rival(self, model: object, key: str) -> bool:
@@ -338,6 +376,50 @@ class Json(Generic[T]):
         return schema | {"$defs": schema.get("$defs", {}) | definitions} if definitions else schema
 
 
+class TaskJson(Json[T]):
+    """The converter for tasks, which compare values themselves, and restore or report a change."""
+
+    _rejects_changes = False
+
+
+class _Contents(NamedTuple):
+    """What an annotation contains, at any depth."""
+
+    classes: set[type]
+    has_full_equality: bool
+    """Whether equal values have equal fields."""
+    is_plain_json: bool
+    """Whether it has only dicts, lists, strings and `Any`."""
+    rounded_numbers: re.Pattern[bytes] | None
+    """Finds the numbers that Pydantic may round for a `Decimal`."""
+
+
+def _new_contents(annotation: Any, *, needs_pydantic: bool) -> _Contents:
+    from millpond._core.exact_decimals import rounding_pattern  # noqa: PLC0415 - it imports msgspec
+
+    if needs_pydantic or is_pydantic(annotation):
+        classes: set[Any] = set()
+        is_plain = False
+        adapters = [_new_adapter(annotation) if needs_pydantic else _adapter(annotation)]
+    else:
+        parts = list(_msgspec_parts(annotation))
+        classes = {getattr(part, "cls", None) for part in parts}
+        is_plain = {type(part).__name__ for part in parts} <= {"DictType", "ListType", "StrType", "AnyType"}
+        adapters = [_adapter(kind) for kind in classes if is_pydantic(kind)]
+    nodes = [node for adapter in adapters for node in schema_nodes(adapter.core_schema)]
+    classes |= {node.get("cls") for node in nodes}
+    classes = {kind for each in classes if isinstance(kind := get_origin(each) or each, type)}
+    return _Contents(classes, not any(map(has_partial_equality, classes)), is_plain, rounding_pattern(nodes))
+
+
+_shared_contents: Final = lru_cache(maxsize=1024)(_new_contents)
+
+
+def classes_in(converter: Json[Any]) -> set[type]:
+    """Return the classes in a converter's annotation."""
+    return converter._contents.classes  # noqa: SLF001 - not for users
+
+
 def decode_strictly(converter: Json[T], data: bytes) -> T:
     """As `converter.decode`, but also raise ValueError for a field that the annotation does not have."""
     value = converter.decode(data)
@@ -369,23 +451,31 @@ def _msgspec_loader(annotation: Any) -> Callable[[bytes], Any]:
     import msgspec.inspect  # noqa: PLC0415 - as above
 
     load = msgspec.json.Decoder(annotation, dec_hook=_decode_nested).decode
-    seen: set[int] = set()
-    root = msgspec.inspect.type_info(annotation)  # keeps its parts alive, so that their ids are unique
-    to_visit: list[object] = [root]
-    while to_visit:
-        part = to_visit.pop()
+    for part in _msgspec_parts(annotation):
         if isinstance(part, msgspec.inspect.CustomType) and not _has_hook(part.cls):
             name = annotation.__name__ if isinstance(annotation, type) else annotation
             raise TypeError(f"{name} cannot be JSON: {part.cls.__name__} has no JSON form")
         if isinstance(part, msgspec.inspect.Field):
             # msgspec matches a name that is not ASCII only after Python has cached its UTF-8 form.
             msgspec.json.encode(part.encode_name)
+    return load
+
+
+def _msgspec_parts(annotation: Any) -> Iterator[object]:
+    """Yield the types and fields in an annotation, as `msgspec.inspect` describes them."""
+    import msgspec.inspect  # noqa: PLC0415 - as above
+
+    seen: set[int] = set()
+    root = msgspec.inspect.type_info(annotation)  # keeps its parts alive, so that their ids are unique
+    to_visit: list[object] = [root]
+    while to_visit:
+        part = to_visit.pop()
         if isinstance(part, tuple):
             to_visit += part
         elif isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field) and id(part) not in seen:
             seen.add(id(part))
             to_visit += msgspec.structs.astuple(part)
-    return load
+            yield part
 
 
 def _older_loader(annotation: Any) -> Callable[[Any], Any]:
@@ -466,7 +556,14 @@ def _dump_pydantic(annotation: Any, adapter: Any, value: object) -> bytes:
     except ValueError:
         if type(value) is dict and is_pydantic(annotation):
             raise TypeError(f"it is a dict; pass `{annotation.__name__}(**value)`") from None
-        data = dump(with_plain_times(value))  # Pydantic accepts NaT as a datetime, but cannot write it
+        value = with_plain_times(value)  # Pydantic accepts NaT as a datetime, but cannot write it
+        try:
+            data = dump(value)
+        except ValueError:
+            # Pydantic does not convert a default, such as `Decimal = 0`. Write the converted value.
+            read = adapter.validate_json(dump(value, warnings=False))
+            check_unchanged(value, read)
+            data = dump(read, warnings=False)
     return data
 
 

@@ -7,7 +7,7 @@ if the value's class declares it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import zip_longest
 from typing import Any
 
@@ -78,6 +78,23 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
     """Return the fields of a model, by each name under which it reads them. None if it is not a model."""
     names = json_names(type(value))
     return None if names is None else {key: getattr(value, name, None) for key, name in names.items()}
+
+
+def unwritten_key(sent: Any, written: Any, path: str = "$") -> str | None:
+    """Return the path of a key that fastavro has omitted. `written` is what it reads back."""
+    is_pair = type(sent) is tuple and len(sent) == 2
+    if is_pair and (isinstance(written, dict) or (sent[0] == "array" and isinstance(sent[1], list))):
+        sent = sent[1]  # the pair names a union's branch, as the key "-type" does
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if isinstance(sent, Mapping) and isinstance(written, dict):
+        if unknown := sent.keys() - written.keys() - {"-type"}:
+            return f"{path}.{min(map(str, unknown))}"
+        pairs = ((key, sent.get(key)) for key in written)
+    elif isinstance(written, list):
+        pairs = enumerate(sent or ())
+    return next(
+        filter(None, (unwritten_key(part, written[key], f"{path}.{key}") for key, part in pairs)), None
+    )
 
 
 def dropped_keys(value: Any, keys: Collection[str]) -> set[str]:

@@ -22,7 +22,6 @@ from datetime import datetime
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
-from millpond._core.typed_json import WITHOUT_WARNING
 from millpond._core.worker.messages import safe_text
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.history import Kind
@@ -352,7 +351,7 @@ class Current(StepCalls):
     def _emit(self, item: Any) -> tuple[Stepper, bool]:
         """Queue an item. Returns the state of the pass, and whether too much is unstored."""
         try:
-            value = converter_for(item).encode(item, WITHOUT_WARNING)
+            value = converter_for(item).encode(item)
         except TypeError as error:
             raise InvalidRecord(reason=f"the item cannot be emitted: {error}") from None
         if len(value) > self._app.value_bytes_max:

@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import Raw, json
 
 from millpond._core.strings import is_string_like
-from millpond._core.typed_json import Json, decode_strictly
+from millpond._core.typed_json import Json, TaskJson, decode_strictly
 from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond.tasks._advice import advice_on_arguments
@@ -92,7 +92,7 @@ class Signature:
 
     def _converter(self, what: str, annotation: Any) -> Json[Any]:
         try:
-            return Json(annotation)
+            return TaskJson(annotation)
         except TypeError as error:
             raise TypeError(f"{what} of task {self._task}: {error}") from None
 

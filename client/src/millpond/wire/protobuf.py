@@ -66,6 +66,18 @@ def position_of(descriptor: Any) -> tuple[int, ...]:
     return (number,) if around is None else (*position_of(around), number)
 
 
+def name_at(descriptor: bytes, position: tuple[int, ...]) -> str:
+    """Return the name, without its package, of the message at a position in a file. Raises ValueError."""
+    siblings = pb.FileDescriptorProto.FromString(descriptor).message_type
+    names = []
+    for number in position:
+        if not 0 <= number < len(siblings):
+            raise ValueError(f"the schema has no message at {list(position)}")
+        names.append(siblings[number].name)
+        siblings = siblings[number].nested_type
+    return ".".join(names)
+
+
 def _add_built_in(pool: DescriptorPool, files: list[pb.FileDescriptorProto], known: set[str]) -> None:
     """Add the imported `google/protobuf/` files to the pool. Raises InvalidSchema for any other import that
     is not `known`.

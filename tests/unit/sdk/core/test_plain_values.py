@@ -112,10 +112,9 @@ def outcome(encode: Any, value: object) -> bytes | str:
         result = encode(value, SerdeContext("t", "key"))
     except (InvalidRecord, AttributeError) as error:
         return str(error)
-    return result if isinstance(result, bytes) else result[0]
+    return result
 
 
-@pytest.mark.filterwarnings("ignore::millpond.SerializationWarning")  # some drawn models change their values
 def test_encoding_has_the_same_outcome_as_the_full_round_trip():
     outcomes = []
     for seed in range(20 * len(LEAVES)):
@@ -125,9 +124,11 @@ def test_encoding_has_the_same_outcome_as_the_full_round_trip():
             converter = Json(annotation)
         except (TypeError, pydantic.PydanticUserError):  # such as a struct inside a Pydantic model
             continue
+        reading_back = Json(annotation)
+        reading_back._is_plain = lambda _: False
         for value in values:
             outcomes.append(outcome(converter.encode, value))
-            assert outcomes[-1] == outcome(converter._round_trip, value), f"seed {seed}"
+            assert outcomes[-1] == outcome(reading_back.encode, value), f"seed {seed}"
     assert 300 < sum(isinstance(each, bytes) for each in outcomes) < len(outcomes) - 300
 
 

@@ -1,44 +1,29 @@
-"""A value is read as the class and with the contents that it was sent with, or the program is told."""
+"""A value is read as the class and with the contents that it was sent with, or the call raises."""
 
 from __future__ import annotations
 
 import math
 import pickle
-import warnings
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, StrEnum
+from functools import cached_property
 from ipaddress import IPv4Address
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
 import pytest
 
-from millpond import Json, JsonUnion, Plain, SerdeContext, SerializationWarning
-from millpond._core import serde_warnings
+from millpond import Json, JsonUnion, Plain, SerdeContext
 from millpond._core.serdes import decode_with, encode_with, table_key_deserializer
 from millpond.errors import InvalidRecord
 
 KEY, VALUE = SerdeContext("t", "key"), SerdeContext("t", "value")
 T = TypeVar("T")
-
-
-@pytest.fixture(autouse=True)
-def no_earlier_warnings(monkeypatch):
-    monkeypatch.setattr(serde_warnings, "_warned", set())
-
-
-def warnings_of(call):
-    """Call a function twice, and return its result and the number of warnings."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        call()
-        result = call()
-    assert {each.category for each in caught} <= {SerializationWarning}
-    return result, len(caught)
 
 
 @dataclass(frozen=True)
@@ -103,8 +88,23 @@ def test_a_tag_that_does_not_contradict_the_class_is_accepted(reader, data, valu
     assert decode_with(reader, "v")(data, VALUE) == value
 
 
-def test_a_class_with_only_some_of_the_fields_gets_one_warning():
-    assert warnings_of(lambda: Json(Shipped).decode(tagged("Paid"))) == (Shipped(7), 1)
+def test_a_class_with_only_some_of_the_fields_reads_other_classes_only_on_request():
+    with pytest.raises(ValueError, match="ignore_tags"):
+        Json(Shipped).decode(tagged("Paid"))
+    assert Json(Shipped, ignore_tags=True).decode(tagged("Paid")) == Shipped(7)
+
+
+class Settled(pydantic.BaseModel, extra="forbid"):
+    __aliases__ = ("Cleared",)
+    id: int
+    cents: int
+
+
+@pytest.mark.parametrize("reader", [Settled, Settled | Shipped, Json(Shipped | Settled)])
+def test_a_renamed_class_reads_the_records_with_its_alias(reader):
+    assert decode_with(reader, "v")(tagged("Cleared"), VALUE) == Settled(id=7, cents=5)
+    with pytest.raises(ValueError, match="Refunded"):
+        decode_with(reader, "v")(tagged("Refunded"), VALUE)
 
 
 @pytest.mark.parametrize("tag", ["paidByCard", "paid_by_card", "PAID-BY-CARD"])
@@ -127,13 +127,11 @@ def pydantic_model(name, fields):
 
 
 @pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct, pydantic_model])
-def test_a_wide_class_gets_one_warning_unless_the_record_has_exactly_its_fields(make):
-    fields = [("id", int), ("cents", int | None, None), ("city", str | None, None)]
-    wide, half = make("Wide", fields), make("Half", fields[:2])
-    assert warnings_of(lambda: Json(wide).decode(tagged("Paid"))) == (wide(id=7, cents=5), 1)
-    for kind, data in (wide, tagged("Paid", '"id":7,"cents":5,"city":""')), (half, tagged("Paid", '"id":7')):
-        with pytest.raises(ValueError, match="Paid"):
-            Json(kind).decode(data)
+def test_a_class_with_the_fields_of_all_events_reads_them_only_on_request(make):
+    wide = make("Wide", [("id", int), ("cents", int | None, None), ("city", str | None, None)])
+    with pytest.raises(ValueError, match="Paid"):
+        Json(wide).decode(tagged("Paid"))
+    assert Json(wide, ignore_tags=True).decode(tagged("Paid")) == wide(id=7, cents=5)
 
 
 @pytest.mark.parametrize(
@@ -247,22 +245,200 @@ class Totals:
     extra: dict[str, Any] = field(default_factory=dict)
 
 
+class Entity(Price):
+    def __eq__(self, other):
+        return isinstance(other, Entity)
+
+    __hash__ = None
+
+
+@dataclass
+class Queued:
+    weight: int = field(compare=False)
+
+    def __post_init__(self):
+        self.weight *= 2
+
+
+@dataclass(frozen=True)
+class PaidWithNote(Paid):
+    note: str | None = None
+
+
+Size = Enum("Size", {"BIG": "big"})
+Tone = StrEnum("Tone", ["LOW"])
+Point, Extent = (NamedTuple(name, [("x", int)]) for name in ("Point", "Extent"))
+
+
+class Account(pydantic.BaseModel):
+    balance: Decimal = 0
+    rate: Decimal = 0.1
+    tone: Tone = "low"
+    host: IPv4Address = "127.0.0.1"
+    paid: Paid | None = None
+    codes: list[int] = ()
+    scratch: int = pydantic.Field(0, exclude=True)
+    id: UUID = pydantic.Field(default_factory=uuid4)
+    _session: object = pydantic.PrivateAttr(default_factory=object)
+
+    @pydantic.computed_field
+    def label(self) -> str:
+        return str(uuid4())
+
+
+class Savings(Account):
+    @cached_property
+    def interest(self):
+        return self.balance * 2
+
+
+def savings():
+    value = Savings(scratch=3)
+    assert value.interest == 0
+    return value
+
+
+def model_with(kind, default=..., **config):
+    return pydantic.create_model("Holder", __config__=config, x=(kind, default))
+
+
+def holding(kind, value):
+    holder = make_dataclass("Holder", [("x", kind)])
+    return holder, holder(value)
+
+
+def by_default(kind, default, **config):
+    holder = model_with(kind, default, **config)
+    return holder, holder()
+
+
+DOUBLED = Annotated[int, pydantic.AfterValidator(lambda number: number * 2)]
+
+
 @pytest.mark.parametrize(
-    ("kind", "value", "count"),
+    ("kind", "value", "path"),
     [
-        (Price, Price(cents=5), 1),
-        (list[Price], [Price(cents=5)], 1),
-        (Totals, Totals([], {"tax": Decimal(1)}), 1),
-        (Shipped, Paid(7, 5), 1),
-        (Paid, Refunded(7, 5), 1),
-        (Decimal, Decimal("NaN"), 0),
-        (Price, Price(cents=0), 0),
-        (Totals, Totals((1, 2.5), {"pair": (1, 2)}), 0),
-        (Totals, {"amounts": [1]}, 0),
+        (Price, Price(cents=5), "$.cents"),
+        (list[Price], [Price(cents=0), Price(cents=5)], "$.1.cents"),
+        (list[Entity], [Entity(cents=5)], "$.0.cents"),
+        (Queued, Queued(1), "$.weight"),
+        (Totals, Totals([], {"tax": Decimal(1)}), "$.extra.tax"),
+        (Totals, Totals([], {"size": Size.BIG}), "$.extra.size"),
+        (Totals, Totals([], {"paid": Paid(7, 5)}), "$.extra.paid"),
+        (Totals, Totals([], {"by_id": {1: "a"}}), "$.extra.by_id.1"),
+        (Totals, Totals([2**60 + 1]), "$.amounts.0"),
+        (Totals, {"amounts": [], "extr": {}}, "$.extr"),
+        (list[Paid], [{"id": 7, "cents": 5, "cent": None}], "$.0.cent"),
+        (TypedDict("Box", {"size": int}, total=False), {"sise": 1}, "$.sise"),
+        (Shipped, Paid(7, 5), "$"),
+        (Paid, Refunded(7, 5), "$"),
+        (Point, Extent(1), "$"),
+        (Paid, PaidWithNote(7, 5, "late"), "$.note"),
+        (Account, Account().model_copy(update={"paid": Refunded(7, 5)}), "$.paid"),
+        (Account, Account().model_copy(update={"codes": iter([1])}), "$.codes"),
+        (*holding(bytes, "abcd"), "$.x"),
+        (*holding(str, b"abcd"), "$.x"),
+        (*by_default(DOUBLED, 1), "$.x"),
+        (*by_default(set[DOUBLED], {1}), "$.x.0"),
+        (*by_default(Annotated[Decimal, pydantic.AfterValidator(lambda euros: euros * 100)], 1), "$.x"),
     ],
 )
-def test_a_value_that_would_come_back_changed_gets_one_warning(kind, value, count):
-    assert warnings_of(lambda: Json(kind).encode(value))[1] == count
+def test_a_value_that_would_arrive_changed_is_rejected_every_time(kind, value, path):
+    converter = Json(kind)
+    for _ in range(2):
+        with pytest.raises(InvalidRecord) as caught:
+            converter.encode(value)
+        assert f"`{path}`" in caught.value.reason
+
+
+def test_a_secret_default_is_not_sent_as_asterisks():
+    kind, value = by_default(pydantic.SecretStr, "open sesame")
+    with pytest.raises(InvalidRecord):
+        Json(kind).encode(value)
+
+
+@dataclass
+class Route:
+    via: IPv4Address | None = None
+    tries: int = pydantic.Field(0, exclude=True)
+
+
+REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "read"),
+    [
+        (Price, Price(cents=0), Price(cents=0)),
+        (Totals, Totals((1, 2.5), {"pair": (1, 2)}), Totals([1.0, 2.5], {"pair": [1, 2]})),
+        (Totals, Totals([], {"tone": Tone.LOW, "set": {1}}), Totals([], {"tone": "low", "set": [1]})),
+        (Totals, {"amounts": [1]}, Totals([1.0])),
+        (list[Decimal], [1e-7, 1e23], [Decimal("1e-7"), Decimal("1e23")]),
+        (Route, Route(tries=3), Route(tries=0)),
+        (Paid, PaidByCard(7, 5), Paid(7, 5)),
+        (Paid, PaidWithNote(7, 5), Paid(7, 5)),
+        (list[datetime], [REPEATED_HOUR], [datetime(2026, 10, 25, 1, 30, tzinfo=UTC)]),
+        (dict[UUID, Size], {str(UUID(int=1)): "big"}, {UUID(int=1): Size.BIG}),
+        (set[UUID], [str(UUID(int=1)), UUID(int=2)], {UUID(int=1), UUID(int=2)}),
+        (dict, {1: Decimal("1.5"), "on": [date(2026, 1, 2)]}, {"1": "1.5", "on": ["2026-01-02"]}),
+        (list[dict[str, Any]], [{"paid": Paid(7, 5)}], [{"paid": {"id": 7, "cents": 5}}]),
+    ],
+)
+def test_a_conversion_that_loses_nothing_is_accepted(kind, value, read):
+    assert Json(kind).decode(Json(kind).encode(value)) == read
+
+
+def test_a_decimal_that_is_not_a_number_is_accepted():
+    assert Json(Decimal).decode(Json(Decimal).encode(Decimal("NaN"))).is_nan()
+
+
+@pytest.mark.parametrize("value", [Account(), savings()])
+def test_a_model_may_keep_defaults_of_other_types_and_have_fields_that_are_not_sent(value):
+    (nested,) = Json(list[Account]).decode(Json(list[Account]).encode([value]))
+    for read in nested, Json(Account).decode(Json(Account).encode(value)):
+        assert (read.balance, read.rate, read.id) == (Decimal(0), Decimal("0.1"), value.id)
+        assert (read.tone, read.host, read.codes) == (Tone.LOW, IPv4Address("127.0.0.1"), [])
+
+
+def test_an_enum_default_is_accepted_in_a_model_that_keeps_enum_values():
+    kind, value = by_default(Size, Size.BIG, use_enum_values=True)
+    assert Json(kind).decode(Json(kind).encode(value)).x == "big"
+
+
+EXACT = "0.12345678901234567891"
+
+
+@pytest.mark.parametrize(
+    "number", [EXACT, "-9007199254740993.0", "12345678901234567891e-18", "9" * 30, "0.1"]
+)
+@pytest.mark.parametrize(
+    ("kind", "template", "pick"),
+    [
+        (model_with(Decimal, strict=True), '{"x": %s}', lambda read: read.x),
+        (Decimal | IPv4Address, "%s", lambda read: read),
+        (model_with(Decimal | None, pydantic.Field(alias="X")), '{"X" :\n%s}', lambda read: read.x),
+        (model_with(set[Decimal] | None), '{"x":[%s]}', lambda read: min(read.x)),
+        (model_with(dict[int, Decimal]), '{"x":{"1":%s}}', lambda read: read.x[1]),
+        (list[model_with(Decimal)], '[{"x":%s}]', lambda read: read[0].x),
+        (model_with(Decimal) | Shipped, '{"@type":"Holder","x":%s}', lambda read: read.x),
+        (tuple[Decimal, IPv4Address], '[%s,"127.0.0.1"]', lambda read: read[0]),
+        (
+            model_with(Decimal, pydantic.Field(validation_alias=pydantic.AliasPath("a", 0))),
+            '{"a":[%s]}',
+            lambda read: read.x,
+        ),
+    ],
+)
+def test_a_json_number_keeps_its_digits_in_a_decimal(kind, template, pick, number):
+    assert pick(decode_with(kind, "v")((template % number).encode(), VALUE)) == Decimal(number)
+
+
+def test_the_other_fields_of_a_model_with_a_decimal_stay_floats():
+    kind = pydantic.create_model(
+        "Mixed", a=(Decimal, ...), b=(Any, ...), c=(float, pydantic.Field(strict=True))
+    )
+    read = Json(kind).decode(f'{{"a":{EXACT},"b":[{EXACT}],"c":{EXACT}}}'.encode())
+    assert (read.a, read.b, read.c) == (Decimal(EXACT), [float(EXACT)], float(EXACT))
 
 
 def test_nan_in_a_dataclass_is_named():
@@ -306,24 +482,58 @@ BINARY = b"i\xb7\x1d"  # "abcd" in Base64
 
 
 @pytest.mark.parametrize(
-    ("kind", "data", "value", "count"),
+    ("kind", "data", "value"),
     [
-        (Packet, b'{"body":"abcd","hops":[{}]}', Packet(BINARY, [Hop()]), 0),
-        (Packet, b'{"body":"abcd","hops":[{"address":null}]}', Packet(b"abcd", [Hop()]), 0),
-        (Packet, b'{"body":"not Base64","hops":[{}]}', Packet(b"not Base64", [Hop()]), 0),
-        (Packet, b'{"body":"","hops":[],"reply":{"body":"abcd","hops":[{}]}}', None, 0),
-        (Page[Hop], b'{"cursor":"abcd","items":[{}]}', Page(BINARY, [Hop()]), 0),
-        (Row, b'["abcd"]', Row(BINARY), 0),
-        (Row, b'["abcd",null]', Row(b"abcd"), 0),
-        (Renamed, b'{"body":"abcd","ip":null}', Renamed(b"abcd"), 0),
-        # Either library may have written these, so they keep the meaning that they had for this class.
-        (Packet, b'{"body":"abcd","hops":[]}', Packet(b"abcd", []), 1),
-        (Renamed, b'{"body":"abcd"}', Renamed(b"abcd"), 1),
+        (
+            Packet,
+            b'{"body":"abcd","hops":[{}]}',
+            Packet(BINARY, [Hop()]),
+        ),
+        (
+            Packet,
+            b'{"body":"abcd","hops":[{"address":null}]}',
+            Packet(b"abcd", [Hop()]),
+        ),
+        (
+            Packet,
+            b'{"body":"not Base64","hops":[{}]}',
+            Packet(b"not Base64", [Hop()]),
+        ),
+        (Packet, b'{"body":"","hops":[],"reply":{"body":"abcd","hops":[{}]}}', None),
+        (
+            Page[Hop],
+            b'{"cursor":"abcd","items":[{}]}',
+            Page(BINARY, [Hop()]),
+        ),
+        (
+            Row,
+            b'["abcd"]',
+            Row(BINARY),
+        ),
+        (
+            Row,
+            b'["abcd",null]',
+            Row(b"abcd"),
+        ),
+        (Renamed, b'{"body":"abcd","ip":null}', Renamed(b"abcd")),
     ],
 )
-def test_the_fields_of_a_record_show_which_library_wrote_it(kind, data, value, count):
+def test_the_fields_of_a_record_show_which_library_wrote_it(kind, data, value):
     value = value or Packet(b"", [], Packet(BINARY, [Hop()]))
-    assert warnings_of(lambda: Json(kind).decode(data)) == (value, count)
+    assert Json(kind).decode(data) == value
+
+
+def test_bytes_that_either_library_may_have_written_are_rejected_until_the_class_chooses():
+    data = b'{"body":"abcd","hops":[]}'
+    with pytest.raises(ValueError, match="Base64Bytes"):
+        Json(Packet).decode(data)
+    with pytest.raises(InvalidRecord, match="Base64Bytes"):
+        Json(Packet).encode(Packet(b"abcd", []))
+    binary = make_dataclass("Packet", [("body", pydantic.Base64Bytes), ("hops", list[Hop])])
+    text = pydantic.dataclasses.dataclass(make_dataclass("Packet", [("body", bytes), ("hops", list[Hop])]))
+    for kind, body in (binary, BINARY), (text, b"abcd"):
+        assert Json(kind).decode(data).body == body
+        assert Json(kind).decode(Json(kind).encode(Json(kind).decode(data))).body == body
 
 
 @dataclass
@@ -375,19 +585,27 @@ KEYS = [(ORDER, str(ORDER)), (Color.RED, "röd"), (Color.ONE, "1"), (date(2026, 
 
 
 @pytest.mark.parametrize(("key", "text"), KEYS)
-def test_a_key_keeps_its_quotes_with_one_warning_and_readers_accept_both_forms(key, text):
+def test_a_key_type_must_choose_its_form_and_readers_accept_both_forms(key, text):
     kind, plain, quoted = type(key), text.encode(), f'"{text}"'.encode()
     assert encode_with(Plain(kind), "k")(key, KEY) == plain
     assert encode_with(Json(kind), "k")(key, KEY) == encode_with(kind, "v")(key, VALUE) == quoted
-    assert warnings_of(lambda: encode_with(kind, "k")(key, KEY)) == (quoted, 1)
+    for bare in kind, kind | None, Annotated[kind, ""]:
+        with pytest.raises(TypeError, match="Plain"):
+            encode_with(bare, "key_serializer")
     for reader in kind, kind | None, Plain(kind):
         assert [decode_with(reader, "k")(data, KEY) for data in (plain, quoted)] == [key, key]
         with pytest.raises(ValueError, match=r"."):
             decode_with(reader, "k")(b"other", KEY)
 
 
+@pytest.mark.parametrize("kind", [Decimal, Literal["eu", "us"], int | str, pydantic.RootModel[UUID]])
+def test_any_key_type_that_may_be_quoted_is_rejected(kind):
+    with pytest.raises(TypeError, match="Json"):
+        encode_with(kind, "key_serializer")
+
+
 def test_a_key_without_quotes_has_one_form():
-    assert encode_with(Level, "k")(Level.LOW, KEY) == Plain(Level).encode(Level.LOW) == b"1"
+    assert encode_with(Level, "key_serializer")(Level.LOW, KEY) == Plain(Level).encode(Level.LOW) == b"1"
     assert Plain(Level).decode(b"1") is Level.LOW
     with pytest.raises(TypeError):
         Plain(Paid)

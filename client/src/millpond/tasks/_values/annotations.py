@@ -14,7 +14,7 @@ import msgspec
 import msgspec.inspect
 
 from millpond._core.strings import is_string_like
-from millpond._core.typed_json import Json
+from millpond._core.typed_json import Json, TaskJson
 from millpond.wire.time_subclasses import plain_time
 
 OPEN: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType)
@@ -25,7 +25,7 @@ BEYOND_EQUALITY: Final = (msgspec.inspect.CustomType, msgspec.inspect.DateTimeTy
 
 @lru_cache(maxsize=1000)
 def _cached(annotation: Any) -> Json[Any]:
-    return Json(annotation)
+    return TaskJson(annotation)
 
 
 def converter_of(annotation: Any) -> Json[Any]:
@@ -33,7 +33,7 @@ def converter_of(annotation: Any) -> Json[Any]:
     try:
         hash(annotation)
     except TypeError:  # such an annotation cannot be cached
-        return Json(annotation)
+        return TaskJson(annotation)
     return _cached(annotation)
 
 

@@ -21,7 +21,6 @@ from msgspec import Raw, Struct, json
 from millpond._core.arrays import is_numpy, to_plain
 from millpond._core.models import is_model, is_pydantic
 from millpond._core.strings import is_string_like, plain_string
-from millpond._core.typed_json import WITHOUT_WARNING
 from millpond.tasks._values.annotations import converter_of
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
@@ -117,7 +116,7 @@ def _encode_other(value: object) -> object:
     if isinstance(value, TIME_CLASSES):
         return plain_time(value)
     if is_pydantic(type(value)):
-        return Raw(converter_of(type(value)).encode(value, WITHOUT_WARNING))
+        return Raw(converter_of(type(value)).encode(value))
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 

@@ -17,7 +17,7 @@ from millpond._core.arrays import is_numpy, layout_of, to_plain, with_layout
 from millpond._core.nested_times import with_plain_times
 from millpond._core.round_trips import is_other_model
 from millpond._core.strings import is_string_like
-from millpond._core.typed_json import WITHOUT_WARNING, Json
+from millpond._core.typed_json import Json
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond.tasks._values.annotations import (
@@ -129,7 +129,7 @@ def sent_to_job(value: object, bytes_max: int = VALUE_BYTES_MAX) -> tuple[bytes,
     """Return the JSON and the shape of a signal or a message. Only its reader knows the annotation, and so
     whether a part is lost. Raises InvalidRecord and TypeError.
     """
-    data = converter_for(value).encode(value, WITHOUT_WARNING)
+    data = converter_for(value).encode(value)
     return data, shape_beside(data, _shape_of_sent(value, json.decode(data), is_open=True), bytes_max)
 
 

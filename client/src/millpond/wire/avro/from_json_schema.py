@@ -6,7 +6,7 @@ What JSON writes as text, such as times and enums, is a string in Avro too.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 _PRIMITIVES: Final = {
@@ -28,13 +28,21 @@ _EMPTY: Final[Mapping[str, Any]] = {
 }
 
 
-def avro_schema_of(document: Mapping[str, Any], *, fills_defaults: bool = True) -> Any:
+def avro_schema_of(
+    document: Mapping[str, Any],
+    aliases: Mapping[str, Sequence[str]] | None = None,
+    *,
+    fills_defaults: bool = True,
+) -> Any:
     """Return the Avro schema. Raises TypeError, which names the field, for a type that Avro lacks.
 
     JSON Schema has no default for a field with a `default_factory`. With `fills_defaults`, such a field gets
-    the empty value of its type, because Avro allows a new field only if it has a default.
+    the empty value of its type, because Avro allows a new field only if it has a default. `aliases` has
+    the former names of classes, by their titles.
     """
-    return _Translation(document.get("$defs", {}), fills_defaults).type_of(document, "the value")
+    return _Translation(document.get("$defs", {}), aliases or {}, fills_defaults).type_of(
+        document, "the value"
+    )
 
 
 def record_name(title: str) -> str:
@@ -45,7 +53,10 @@ def record_name(title: str) -> str:
 class _Translation:
     """Remembers the records that are defined, since Avro defines each once and then refers to its name."""
 
-    def __init__(self, definitions: Mapping[str, Any], fills_defaults: bool) -> None:
+    def __init__(
+        self, definitions: Mapping[str, Any], aliases: Mapping[str, Sequence[str]], fills_defaults: bool
+    ) -> None:
+        self._aliases = aliases
         self._fills_defaults = fills_defaults
         self._empty_records: dict[str, Any] = {}
         self._definitions = definitions
@@ -84,7 +95,8 @@ class _Translation:
         for field in fields:
             if self._fills_defaults and field["name"] not in schema.get("required", ()):
                 field["default"] = empty[field["name"]]
-        return {"type": "record", "name": name, "fields": fields}
+        aliases = [record_name(each) for each in self._aliases.get(schema["title"], ())]
+        return {"type": "record", "name": name, "fields": fields} | ({"aliases": aliases} if aliases else {})
 
     def _empty(self, kind: Any) -> Any:
         """Return the empty value of a type, or of a union's first branch."""
