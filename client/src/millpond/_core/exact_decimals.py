@@ -36,7 +36,7 @@ def rounding_pattern(nodes: Sequence[dict[str, Any]]) -> re.Pattern[bytes] | Non
     # A search by key is faster, and passes over floats. But a validator may move a number to another key.
     if len(keys) < count or any(node["type"] in ("function-before", "function-wrap") for node in nodes):
         return re.compile(rb"[:,[\s-]" + _LONG_NUMBER + b"|^" + _LONG_NUMBER) if count else None
-    return re.compile(rf'"(?:{"|".join(keys)})"[:\s-]+'.encode() + _LONG_NUMBER) if count else None
+    return re.compile(rf'"(?:{"|".join(keys)})"[: \t\r\n-]+'.encode() + _LONG_NUMBER) if count else None
 
 
 def with_exact_decimals(load: Callable[[bytes], Any], pattern: re.Pattern[bytes]) -> Callable[[bytes], Any]:
@@ -44,9 +44,11 @@ def with_exact_decimals(load: Callable[[bytes], Any], pattern: re.Pattern[bytes]
     search = pattern.search
 
     def load_exactly(data: bytes) -> Any:
-        if search(data.encode() if isinstance(data, str) else data) is None:
-            return load(data)
-        return load(_format(_quoted(_parse(data), load(data))))
+        try:
+            found = search(data)
+        except TypeError:  # a string; testing each record for that would cost time
+            found = search(str(data).encode())
+        return load(data) if found is None else load(_format(_quoted(_parse(data), load(data))))
 
     return load_exactly
 

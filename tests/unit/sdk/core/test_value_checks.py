@@ -438,6 +438,7 @@ def test_the_other_fields_of_a_model_with_a_decimal_stay_floats():
         "Mixed", a=(Decimal, ...), b=(Any, ...), c=(float, pydantic.Field(strict=True))
     )
     read = Json(kind).decode(f'{{"a":{EXACT},"b":[{EXACT}],"c":{EXACT}}}'.encode())
+    assert Json(kind).decode(f'{{"a":{EXACT},"b":0,"c":0.5}}').a == read.a  # a string works too
     assert (read.a, read.b, read.c) == (Decimal(EXACT), [float(EXACT)], float(EXACT))
 
 
