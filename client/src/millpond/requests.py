@@ -49,7 +49,6 @@ REPLICAS: Final = 2
 """Enough replicas to survive a broker failure. A third would make each request slower on busy brokers."""
 SETTINGS: Final = {
     "retention_ms": str(10 * 60_000),
-    "segment_ms": str(10 * 60_000),
     "segment_bytes": str(16 << 20),
     "flush": "interval",
 }

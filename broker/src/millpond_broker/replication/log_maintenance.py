@@ -139,7 +139,7 @@ class LogMaintenance:
         """
         if behind is not None:
             self._correct_file_times(partition, log, behind)
-        self._seal_if_ahead(partition, log)
+        self._seal_for_retention(partition, log)
         log.note_high_watermark(partition.high_watermark)
         if may_checkpoint or not _checkpoint_lag(partition):  # without a lag, it only stores snapshots
             self._checkpoint(partition, log)
@@ -169,12 +169,13 @@ class LogMaintenance:
         except OSError as error:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
-    def _seal_if_ahead(self, partition: Partition, log: Log) -> None:
-        """Seal a segment that a wrong clock has dated far ahead, so retention can remove it (rule 35)."""
-        if partition.options.takes_times_far_ahead:
-            return
+    def _seal_for_retention(self, partition: Partition, log: Log) -> None:
+        """Seal a segment that is old, or that a wrong clock has dated far ahead (rule 35)."""
+        now_ms = self._clock.now_ms()
         try:
-            log.seal_if_ahead(self._clock.now_ms())
+            if not partition.options.takes_times_far_ahead:
+                log.seal_if_ahead(now_ms)
+            log.seal_if_old(now_ms)
         except MillpondError as error:  # the log has failed, which its next write reports
             event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
 

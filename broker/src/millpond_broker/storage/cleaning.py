@@ -25,6 +25,7 @@ from millpond.wire.header import CRC_START, BatchHeader
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import SPAN_MAX, Compaction, Rules
 from millpond_broker.core.storage.key_map import BUCKETS_MAX, KeyMap
+from millpond_broker.core.storage.retention import segment_span_ms
 from millpond_broker.storage.files import Buffer, Files
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, scan
 from millpond_broker.storage.segment import Segment, segment_path
@@ -68,6 +69,8 @@ class CleaningJob:
     segment_bytes: int
     """The size up to which small segments are joined."""
     index_interval_bytes: int
+    retention_ms: int | None = None
+    """The retention, which a joined segment must not prolong."""
     is_dry: bool = False
     """Only find out what could be removed: nothing is written."""
     slots_max: int = BUCKETS_MAX
@@ -125,7 +128,7 @@ def clean(
         is_short_of_space = files.free_bytes(job.output) < 2 * job.segment_bytes + job.spare_bytes
     if is_short_of_space:
         rules = rules_keeping_tombstones(rules)
-    for group in _segment_groups(job, end):
+    for group in _segment_groups(files, job, end):
         start = group[0].base_offset
         next_offset = group[-1].next_offset
         # Each reading of the group needs a `Compaction` of its own. The counts of the last one are reported.
@@ -222,14 +225,19 @@ def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, 
     return latest, end
 
 
-def _segment_groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
+def _segment_groups(files: Files, job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
     """Yield the segments that are to be cleaned, small neighbours together."""
     group: list[SegmentInfo] = []
     size_bytes = 0
+    period = previous_period = 0
     for info in job.segments:
         if info.base_offset >= end:
             break
-        if group and not _may_join(group, size_bytes, info, job.segment_bytes):
+        if job.retention_ms is not None:
+            # A joined segment expires with its newest part. With fixed periods, no later pass extends it.
+            written_ms = files.written_ms(segment_path(job.directory, info.base_offset))
+            previous_period, period = period, written_ms // segment_span_ms(job.retention_ms)
+        if group and (period != previous_period or not _may_join(group, size_bytes, info, job.segment_bytes)):
             yield group
             group = []
             size_bytes = 0

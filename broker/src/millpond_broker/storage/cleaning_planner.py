@@ -113,6 +113,7 @@ class CleaningPlanner:
             ),
             segment_bytes=log.options.segment_bytes,
             index_interval_bytes=log.options.index_interval_bytes,
+            retention_ms=log.options.retention_ms,
             is_dry=is_dry,
             generation=log.generation,
         )

@@ -44,8 +44,7 @@ class LogOptions:
     """The size at which a segment is sealed. Larger segments mean fewer files; smaller ones allow retention
     and recovery to work in finer steps."""
     segment_ms: int | None = 7 * 24 * 3600 * 1000
-    """The span of record timestamps at which a segment is sealed, so that retention by time can delete old
-    ones. None means no limit."""
+    """The span of record timestamps at which a segment is sealed. None means no limit."""
     retention_ms: int | None = None
     """The age at which records may be deleted, in whole segments. None means no limit."""
     retention_bytes: int | None = None

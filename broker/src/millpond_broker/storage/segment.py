@@ -254,12 +254,12 @@ class Segment:
             or next_offset - self.base_offset > RELATIVE_OFFSET_MAX
         ):
             return True
-        if options.segment_ms is None:
+        if options.segment_ms is None and options.retention_ms is None:
             return False
-        if self._first_timestamp is None:
+        if self._first_timestamp is None:  # `Log.seal_if_old` needs it too
             self.first_timestamp()
             assert self._first_timestamp is not None, "the segment has a batch"
-        if self._first_timestamp != NO_TIME_MS:
+        if options.segment_ms is not None and self._first_timestamp != NO_TIME_MS:
             for header in headers:
                 if header.max_timestamp - self._first_timestamp > options.segment_ms:
                     return True

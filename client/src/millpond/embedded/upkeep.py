@@ -192,6 +192,7 @@ class Upkeep:
                 if log.failure is None and log.corruption is None:
                     try:
                         log.seal_if_ahead(_now_ms())
+                        log.seal_if_old(_now_ms(), may_read=True)
                         log.retain(_now_ms(), partition.readable_end, needs.is_needed, self._uptime)
                         if self._reserve.is_near and (settled_end := needs.settled_end) is not None:
                             log.trim_segments(min(settled_end, partition.readable_end, log.durable_end))

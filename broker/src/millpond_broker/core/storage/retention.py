@@ -13,6 +13,11 @@ from typing import Final, NamedTuple
 FAR_AHEAD_MS: Final = 86_400_000
 """Only a wrong clock gives a record a time that is so far in the future."""
 
+SPAN_MS_MIN: Final = 10_000
+"""The least time between two segments that are started for retention. Each costs files and syncs."""
+SEGMENTS_MAX: Final = 256
+"""A log with this many segments gets none for retention: a queue's backlog may hold them all for weeks."""
+
 IsNeeded = Callable[[int, bool], bool]
 """Whether a record before this offset has yet to be processed (rule Q12). If the second argument is True, the
 record is deleted regardless, and the queue that needs it records the loss.
@@ -27,6 +32,11 @@ def nothing_needed(_next_offset: int, _is_cut: bool) -> bool:
 def is_far_ahead(time_ms: int | None, now_ms: int) -> bool:
     """Whether the time of a segment is so far in the future that it says nothing about the segment's age."""
     return time_ms is not None and time_ms > now_ms + FAR_AHEAD_MS
+
+
+def segment_span_ms(retention_ms: int) -> int:
+    """Return how long a segment takes records. Its first record outlives the retention by that much."""
+    return max(retention_ms // 4, SPAN_MS_MIN)
 
 
 class RetentionSegment(NamedTuple):

@@ -6,7 +6,13 @@
 from __future__ import annotations
 
 from millpond.wire.uptime import Uptime
-from millpond_broker.core.storage.retention import IsNeeded, is_far_ahead, nothing_needed
+from millpond_broker.core.storage.retention import (
+    SEGMENTS_MAX,
+    IsNeeded,
+    is_far_ahead,
+    nothing_needed,
+    segment_span_ms,
+)
 from millpond_broker.storage.log.durability import LogDurability
 
 
@@ -65,6 +71,29 @@ class LogRetention(LogDurability):
             return
         if is_far_ahead(last.first_timestamp(), now_ms):
             self._seal_last_segment()
+
+    def seal_if_old(self, now_ms: int, *, may_read: bool = False) -> None:
+        """Seal the last segment once it has taken records for a quarter of the retention, so that later ones
+        do not keep its first (rule 35). Raises StorageFailed, CorruptBatch.
+
+        Without `may_read`, a segment whose first timestamp is not in memory goes by its newest one.
+        """
+        retention_ms = self.options.retention_ms
+        if retention_ms is None or not self._is_writable or self._segments.count >= SEGMENTS_MAX:
+            return
+        last = self._segments.last
+        has_first = may_read or last.knows_first_timestamp
+        if not (has_first or last.knows_max_timestamp):
+            return
+        old_ms = now_ms - segment_span_ms(retention_ms)
+        with self.safely():
+            first_ms = last.first_timestamp() if has_first else last.max_timestamp()
+            if first_ms is None or first_ms >= old_ms:
+                return
+            # Records may come with old timestamps, but were not written before the previous segment's last.
+            if any(self._files.written_ms(each.path) >= old_ms for each in self._segments.as_list()[-2:-1]):
+                return
+        self._seal_last_segment()
 
     def retain(
         self, now_ms: int, below: int, is_needed: IsNeeded = nothing_needed, uptime: Uptime | None = None
