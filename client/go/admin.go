@@ -1,6 +1,7 @@
 package millpond
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -24,23 +25,42 @@ type Topic struct {
 	Config map[string]string
 }
 
+// DeclareTopic creates a topic unless it exists. It never changes an existing topic, and returns
+// [ErrInvalidConfig] if that has fewer partitions, or has never had one of the other values that are set.
+func (c *Client) DeclareTopic(ctx context.Context, topic Topic) error {
+	created := c.CreateTopic(ctx, topic)
+	if created != nil && !errors.Is(created, ErrTopicExists) && !errors.Is(created, ErrForbidden) {
+		return created
+	}
+	if _, err := c.topic(ctx, topic.Name); err != nil {
+		return cmp.Or(created, err)
+	}
+	request := &pb.CheckTopicRequest{Declared: topic.request(), Version: c.view.Load().version}
+	return c.admin(ctx, "checking a topic", topic.Name, func(ctx context.Context, a pb.AdminServiceClient) error {
+		_, err := a.CheckTopic(ctx, request)
+		return err
+	})
+}
+
 // CreateTopic returns once the topic takes records, or [ErrTopicExists].
 func (c *Client) CreateTopic(ctx context.Context, topic Topic) error {
 	numbers := []int{topic.Partitions, topic.Replicas, topic.MinInsync}
 	if slices.Min(numbers) < 0 || slices.Max(numbers) > math.MaxInt32 {
 		return errorf(ErrInvalidConfig, "partitions, replicas or min_insync is out of range: %v", numbers)
 	}
-	request := &pb.CreateTopicRequest{Name: topic.Name, Partitions: 3, Config: topic.Config}
-	if topic.Partitions > 0 {
-		request.Partitions = uint32(topic.Partitions)
-	}
+	topic.Partitions = cmp.Or(topic.Partitions, 3)
+	return c.createTopic(ctx, topic.request())
+}
+
+func (topic Topic) request() *pb.CreateTopicRequest {
+	request := &pb.CreateTopicRequest{Name: topic.Name, Partitions: uint32(topic.Partitions), Config: topic.Config}
 	if replicas := uint32(topic.Replicas); replicas > 0 {
 		request.Replicas = &replicas
 	}
 	if minInsync := uint32(topic.MinInsync); minInsync > 0 {
 		request.MinInsync = &minInsync
 	}
-	return c.createTopic(ctx, request)
+	return request
 }
 
 func (c *Client) createTopic(ctx context.Context, request *pb.CreateTopicRequest) error {

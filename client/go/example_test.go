@@ -21,15 +21,7 @@ func Example() {
 	client, err := millpond.Connect(ctx, "")
 	check(err)
 	defer client.Close()
-	if err := client.CreateTopic(
-		ctx,
-		millpond.Topic{Name: "greetings"},
-	); !errors.Is(
-		err,
-		millpond.ErrTopicExists,
-	) {
-		check(err)
-	}
+	check(client.DeclareTopic(ctx, millpond.Topic{Name: "greetings"}))
 
 	producer, err := client.NewProducer(millpond.Compress(millpond.Zstd))
 	check(err)
@@ -56,15 +48,7 @@ func ExampleClient_Work() {
 	client, err := millpond.Connect(ctx, "")
 	check(err)
 	defer client.Close()
-	if err := client.CreateTopic(
-		ctx,
-		millpond.Topic{Name: "mails"},
-	); !errors.Is(
-		err,
-		millpond.ErrTopicExists,
-	) {
-		check(err)
-	}
+	check(client.DeclareTopic(ctx, millpond.Topic{Name: "mails"}))
 	producer, err := client.NewProducer()
 	check(err)
 	_, err = producer.Send(

@@ -32,6 +32,13 @@ func TestTopicsAreCreatedListedAndDeleted(t *testing.T) {
 	equal(t, find().Partitions, 2)
 	equal(t, find().Config["retention_ms"], "7200000")
 	s.is(s.CreateTopic(s.ctx, Topic{Name: s.name}), ErrTopicExists)
+	retention := func(ms string) Topic { return Topic{Name: s.name, Config: map[string]string{"retention_ms": ms}} }
+	s.python("client.admin.alter_topic(topic, config={'retention_ms': -1})")
+	s.ok(s.DeclareTopic(s.ctx, retention("7200000")))
+	s.is(s.DeclareTopic(s.ctx, retention("60000")), ErrInvalidConfig)
+	s.is(s.DeclareTopic(s.ctx, Topic{Name: s.name, Partitions: 3}), ErrInvalidConfig)
+	s.ok(s.DeclareTopic(s.ctx, Topic{Name: s.name + "-declared", Partitions: 1}))
+	s.is(s.CreateTopic(s.ctx, Topic{Name: s.name + "-declared"}), ErrTopicExists)
 	s.is(s.CreateTopic(s.ctx, Topic{Name: "no spaces"}), ErrInvalidTopicName)
 	heartbeats := "__debezium-heartbeat." + s.name
 	s.ok(s.CreateTopic(s.ctx, Topic{Name: heartbeats}))

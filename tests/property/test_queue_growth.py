@@ -34,7 +34,7 @@ def test_a_new_leader_first_hears_whether_its_workers_keep_an_order(options, die
         await client.admin.reassign("jobs", {0: sorted(world.hosts, key=lambda each: each == leader)})
         await client.admin.elect_leaders()
         await within(1, lambda: state_of(world, "jobs").leader != leader)
-        growing = client.admin.alter_topic("jobs", partitions=2, timeout=20)
+        growing = client.admin.alter_topic("jobs", partitions=2, reorder_keys=True, timeout=20)
         (result,) = await asyncio.gather(growing, return_exceptions=True)
         assert len(result.partitions) == 2 if grows else isinstance(result, InvalidRequest)
 

@@ -113,6 +113,7 @@ definitions:
   prune: false
   delete: false
   lowerRetention: false
+  reorderKeys: false
   # With security.required: a Secret with an administrator's token under the key `token`.
   tokenSecret: "" # by default security.firstTokenSecret
   envSecret: "" # a Secret with the variables that the file names, for webhooks

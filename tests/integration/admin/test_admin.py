@@ -76,7 +76,7 @@ async def test_a_topic_that_exists_is_an_error_unless_that_is_fine(
     with pytest.raises(TopicExists) as caught:
         await client.admin.create_topic(millpond_topic, partitions=1)
     assert caught.value.topic == millpond_topic
-    again = await client.admin.create_topic(millpond_topic, partitions=5, exist_ok=True)
+    again = await client.admin.create_topic(millpond_topic, exist_ok=True)
     assert again.id == first.id
     assert len(again.partitions) == 1
 

@@ -304,3 +304,25 @@ def test_an_administrator_by_a_group_cannot_lock_itself_out(
         by_role = "members: {'role:ops': ['corp:group:ops']}\nrules: {'role:ops': [administer cluster]}"
         it.apply(text + by_role, "--prune")
     assert [rule.subject for rule in it.client.admin.list_rules()] == ["role:ops"]
+
+
+def test_partitions_are_added_to_a_topic_with_keys_only_with_reorder_keys(it: Setup) -> None:
+    it.apply("topics: {orders: {partitions: 1}}")
+    with it.client.producer() as producer:
+        producer.send("orders", b"created", key=b"order-1")
+    it.apply("topics: {orders: {partitions: 2}}", status=1)
+    it.cli.refusal("topic", "alter", "orders", "--partitions", "2")
+    assert len(it.client.admin.describe_topic("orders").partitions) == 1
+    it.apply("topics: {orders: {partitions: 2}}", "--reorder-keys")
+    it.cli.text("topic", "alter", "orders", "--partitions", "3", "--reorder-keys")
+    assert len(it.client.admin.describe_topic("orders").partitions) == 3
+
+
+def test_a_principal_that_may_only_write_has_its_declaration_compared(it: Setup) -> None:
+    it.apply("{topics: {orders: {config: {keys_max: 1}}}, rules: {shop: ['write topic:orders']}}")
+    it.apply("topics: {orders: {config: {keys_max: 2}}}")
+    token = it.client.admin.create_token("shop")
+    with millpond.sync.connect(it.cli.bootstrap, token=token) as shop:
+        shop.admin.create_topic("orders", config={"keys_max": 1}, exist_ok=True)
+        with pytest.raises(millpond.errors.InvalidConfig):
+            shop.admin.create_topic("orders", config={"keys_max": 3}, exist_ok=True)

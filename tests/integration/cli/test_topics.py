@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import uuid
 
 import pytest
@@ -88,6 +90,17 @@ def test_alter_changes_and_puts_back(cli: Cli) -> None:
     assert text == f"altered topic {name}: 2 partitions, 1 replica, min-insync 1\n  retention_ms = 5000\n"
     (altered,) = cli.json("topic", "alter", name, "--unset", "retention_ms")
     assert (altered["config"]["retention_ms"], len(altered["partitions"])) == (default, 2)
+
+
+def test_a_declaration_that_is_rejected_names_a_command_that_makes_it_hold(cli: Cli) -> None:
+    name = cli.topic()
+    wanted = ("--partitions", "4", "--config", "retention_ms=-1", "--config", "note.team=the shop")
+    declare = ("topic", "create", name, "--exist-ok", *wanted)
+    remedy = re.search(r"millpond (topic alter [^;\n]*)", cli.refusal(*declare))
+    assert remedy is not None
+    cli.text(*shlex.split(remedy[1]))
+    (topic,) = cli.json(*declare)
+    assert (len(topic["partitions"]), topic["config"]["retention_ms"]) == (4, "-1")
 
 
 def test_delete_is_for_good(cli: Cli) -> None:

@@ -201,7 +201,7 @@ async def test_replicas_move_and_partitions_are_added_under_load(
         moved = await client.admin.reassign(topic, {0: [2, 3], 1: [1]}, wait=True)
         assert [partition.replicas for partition in moved.partitions][:2] == [(2, 3), (1,)]
         await load.progress()
-        await client.admin.alter_topic(topic, partitions=5)
+        await client.admin.alter_topic(topic, partitions=5, reorder_keys=True)
         async with client.producer() as producer:
             for number in (3, 4):
                 assert (await producer.send(topic, b"%d/0" % number, partition=number)).offset == 0

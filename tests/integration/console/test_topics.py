@@ -34,6 +34,7 @@ def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, clien
 
     page.get_by_role("link", name="Partitions").click()
     page.get_by_role("button", name="Add partitions").click()
+    dialog.get_by_label("Reorder keys").check()
     dialog.get_by_role("button", name="Add").click()
     expect(page.get_by_role("link", name="Partition 2")).to_be_visible()
     console.check("topic-partitions")

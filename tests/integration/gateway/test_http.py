@@ -279,6 +279,17 @@ def test_a_cluster_that_is_away_is_waited_for_with_503():
         assert answer.error["retriable"] is True
 
 
+def test_a_topic_keeps_its_declared_settings_and_the_order_of_its_keys(gateway: Gateway):
+    topic = gateway.topic()
+    gateway.ok("POST", "/v1/topics", {"name": topic, "exist_ok": True})
+    differing = {"name": topic, "exist_ok": True, "config": {"retention_ms": None}}
+    assert gateway.call("POST", "/v1/topics", differing).error["code"] == "INVALID_CONFIG"
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"key": "k", "value": "v"}])
+    assert gateway.call("PATCH", f"/v1/topics/{topic}", {"partitions": 5}).error["code"] == "INVALID_REQUEST"
+    grown = gateway.ok("PATCH", f"/v1/topics/{topic}", {"partitions": 5, "reorder_keys": True})
+    assert len(grown["partitions"]) == 5
+
+
 def test_topics_are_administered(gateway: Gateway):
     topic = gateway.topic()
     assert topic in [each["name"] for each in gateway.ok("GET", "/v1/topics")["topics"]]

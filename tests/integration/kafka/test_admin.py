@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from confluent_kafka import KafkaException
+from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -137,6 +137,19 @@ def test_partitions_are_added_and_never_taken_away(admin: AdminClient, name: str
     admin.create_partitions([NewPartitions(name, 3)])[name].result(30)
     assert len(admin.list_topics(name, timeout=30).topics[name].partitions) == 3
     assert code(admin.create_partitions([NewPartitions(name, 2)])[name]) == "INVALID_PARTITIONS"
+
+
+def test_a_topic_with_keyed_records_gets_no_partitions(admin: AdminClient, gateways, name: str):
+    admin.create_topics([NewTopic(name, 1, 1)])[name].result(30)
+    producer = Producer({"bootstrap.servers": gateways[0]})
+    producer.produce(name, b"plain")
+    assert producer.flush(30) == 0
+    admin.create_partitions([NewPartitions(name, 2)])[name].result(30)
+    producer.produce(name, b"created", key=b"order-1")
+    assert producer.flush(30) == 0
+    with pytest.raises(KafkaException, match="--reorder-keys"):
+        admin.create_partitions([NewPartitions(name, 3)])[name].result(30)
+    assert len(admin.list_topics(name, timeout=30).topics[name].partitions) == 2
 
 
 def test_the_settings_of_a_broker_are_its_own(admin: AdminClient):

@@ -52,7 +52,7 @@ async def test_settings_partitions_trims_and_withdrawn_rights_are_followed(pair)
     admin = pair.source.admin
     await fill(pair.source)
     await pair.mirror_once()
-    await admin.alter_topic("orders", partitions=5, config={"retention_bytes": 1 << 30})
+    await admin.alter_topic("orders", partitions=5, config={"retention_bytes": 1 << 30}, reorder_keys=True)
     await write(pair.source, 300, 50)
     await admin.trim_topic("orders", before=20, partition=0)
     await admin.remove_members("role:staff", "bob")
@@ -62,6 +62,21 @@ async def test_settings_partitions_trims_and_withdrawn_rights_are_followed(pair)
     await pair.mirror_once()
     await mirror.promote(pair.standby)
     assert await contents(pair.standby) == await contents(pair.source)
+
+
+async def test_programs_still_start_with_a_topics_earlier_settings_after_a_promotion(pair):
+    admin = pair.source.admin
+    await admin.create_topic("t", partitions=1, config={"keys_max": 1})
+    await admin.alter_topic("t", config={"keys_max": 2})
+    await pair.mirror_once()
+    for keys_max in (3, 4):
+        await admin.alter_topic("t", config={"keys_max": keys_max})
+    await pair.mirror_once()
+    await mirror.promote(pair.standby)
+    for keys_max in (1, 2, 3, 4):
+        await pair.standby.admin.create_topic("t", config={"keys_max": keys_max}, exist_ok=True)
+    with pytest.raises(InvalidConfig):
+        await pair.standby.admin.create_topic("t", config={"keys_max": 5}, exist_ok=True)
 
 
 async def test_a_prioritys_dead_letters_keep_their_own_retention_when_that_of_the_others_changes(pair):

@@ -315,9 +315,9 @@ async def test_a_topic_grows_only_when_its_ordered_queues_are_empty(
     await client.admin.alter_queue(jobs, f"{jobs}-unordered", lease=60)
     await producer.send(jobs, b"job", key=b"a", priority="high")
     with pytest.raises(InvalidRequest, match="keeps an order and has not settled 1 messages"):
-        await client.admin.alter_topic(jobs, partitions=4)
+        await client.admin.alter_topic(jobs, partitions=4, reorder_keys=True)
     await client.admin.purge(jobs, jobs)
-    assert len((await client.admin.alter_topic(jobs, partitions=4)).partitions) == 4
+    assert len((await client.admin.alter_topic(jobs, partitions=4, reorder_keys=True)).partitions) == 4
 
 
 @pytest.mark.parametrize(("partitions", "key"), [(3, b"a"), (1, None)])

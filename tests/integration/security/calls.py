@@ -135,6 +135,9 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
         queries=[offsets_pb2.OffsetQuery(topic_id=made.topic_id)]
     ),
     "AdminService/CreateTopic": lambda _: admin_pb2.CreateTopicRequest(name="acme.new", partitions=1),
+    "AdminService/CheckTopic": lambda _: admin_pb2.CheckTopicRequest(
+        declared=admin_pb2.CreateTopicRequest(name=TOPIC, partitions=1)
+    ),
     "AdminService/DeleteTopic": lambda _: admin_pb2.DeleteTopicRequest(name="acme.old"),
     "AdminService/AlterTopic": lambda _: admin_pb2.AlterTopicRequest(
         name=TOPIC, set={"retention_ms": "60000"}

@@ -6,6 +6,7 @@ broker|queue|up DIRECTORY`.
 
 from __future__ import annotations
 
+import inspect
 import json
 import signal
 import subprocess
@@ -134,7 +135,8 @@ def grow_and_compact(client: Any) -> list[str]:
     client.admin.create_topic("people", partitions=2)
     with client.producer() as producer:
         producer.send_many("people", [b"here"] * len(keys), keys=keys)
-    client.admin.alter_topic("people", partitions=3)
+    has_option = "reorder_keys" in inspect.signature(client.admin.alter_topic).parameters
+    client.admin.alter_topic("people", partitions=3, **({"reorder_keys": True} if has_option else {}))
     client.admin.alter_topic("people", config={"cleanup_policy": "compact"})
     with client.table("people") as table:
         for key in keys[2:]:

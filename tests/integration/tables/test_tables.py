@@ -264,7 +264,7 @@ async def test_a_topic_that_grew_before_it_was_compacted_brings_no_old_value_bac
     await client.admin.create_topic(millpond_topic, partitions=2)
     async with client.producer() as producer:
         await producer.send_many(millpond_topic, [b"old"] * len(keys), keys=keys)
-    await client.admin.alter_topic(millpond_topic, partitions=5)
+    await client.admin.alter_topic(millpond_topic, partitions=5, reorder_keys=True)
     await client.admin.alter_topic(millpond_topic, config=COMPACT)
     wanted = dict.fromkeys(keys[20:30], b"new") | dict.fromkeys(keys[30:], b"old")
     async with client.table(millpond_topic) as table:

@@ -88,7 +88,7 @@ class AdminProcess(SdkProcess):
         name = self._a_topic(client)
         topic = await client.admin.describe_topic(name)
         if len(topic.partitions) < PARTITIONS_MAX:
-            await client.admin.alter_topic(name, partitions=len(topic.partitions) + 1)
+            await client.admin.alter_topic(name, partitions=len(topic.partitions) + 1, reorder_keys=True)
 
     async def _delete(self, client: SdkClient) -> None:
         await client.admin.delete_topic(PASSING)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from millpond._transport.backup.calls import has_arrived
 from millpond.client import Client
 from millpond.errors import Unauthenticated
 from millpond.v1 import produce_pb2
-from millpond.wire.errors import MillpondError, TransactionAborted
+from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, TransactionAborted
 from millpond.wire.names import DEBEZIUM_HEARTBEATS
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.nemesis import BAD_DISKS
@@ -48,6 +49,8 @@ EXPIRY_SECONDS: Final = 5.0
 """Within this time, retention has deleted what no queue needs from SHORT_LIVED."""
 CHECKS: Final = (
     "topic",
+    "declaration",
+    "growth",
     "queue",
     "reruns",
     "group",
@@ -127,6 +130,32 @@ class AdminCaller(Program):
         async with client.consumer(TOPIC, stop="end") as consumer:
             values = {record.offset: record.value async for record in consumer}
         _check("a record that was compressed", values.get(ack.offset), name.encode() * 100)
+
+    async def _check_declaration(self, client: Client, name: str) -> None:
+        """Rule 81: a declaration is accepted if the topic has had its value, and only then."""
+        topic = UNWATCHED + name
+        declare = partial(client.admin.create_topic, topic, partitions=1, exist_ok=True)
+        await declare(config={"keys_max": 1})
+        await client.admin.alter_topic(topic, config={"keys_max": 2})
+        for keys_max in (1, 2, 3):
+            is_accepted = False
+            with suppress(InvalidConfig):
+                is_accepted = bool(await declare(config={"keys_max": keys_max}))
+            _check(f"whether keys_max={keys_max} can be declared", is_accepted, keys_max != 3)
+        await client.admin.delete_topic(topic)
+
+    async def _check_growth(self, client: Client, name: str) -> None:
+        """Rule 82: a topic grows until it has a keyed record."""
+        topic = UNWATCHED + name
+        await client.admin.create_topic(topic, partitions=1)
+        async with client.producer() as producer:
+            await producer.send(topic, b"plain")
+            await client.admin.alter_topic(topic, partitions=2)
+            await producer.send(topic, b"keyed", key=name.encode())
+        with suppress(InvalidRequest):
+            await client.admin.alter_topic(topic, partitions=3)
+        _check("the number of partitions", len((await client.admin.describe_topic(topic)).partitions), 2)
+        await client.admin.delete_topic(topic)
 
     async def _check_queue(self, client: Client, name: str) -> None:
         async with client.producer() as producer:

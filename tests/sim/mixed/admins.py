@@ -80,7 +80,7 @@ async def trim(admin: Admin, client: Client, topic: Topic) -> None:
 async def grow(_admin: Admin, client: Client, topic: Topic) -> None:
     """Add a partition."""
     if len(topic.logs) < PARTITIONS_MAX:
-        await client.admin.alter_topic(topic.name, partitions=len(topic.logs) + 1)
+        await client.admin.alter_topic(topic.name, partitions=len(topic.logs) + 1, reorder_keys=True)
 
 
 async def reassign(admin: Admin, client: Client, topic: Topic) -> None:

@@ -1,6 +1,7 @@
-"""Refuses more partitions for a topic while a queue with an order has messages to settle (rule Q7).
+"""Rejects more partitions for a topic that has keyed records (rule 82), or while a queue with an order has
+messages to settle (rule Q7).
 
-New partitions would get later messages of the same keys, which could overtake the unsettled ones. Only the
+New partitions would get later messages of the same keys, which could overtake the earlier ones. Only the
 leader of a partition knows its end, and whether a worker asks for an order, so each leader is asked.
 
 The broker that gets the request to grow a topic calls `Growth.check`. `service.py` passes on the questions of
@@ -10,21 +11,25 @@ other brokers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.feature_levels import HOLDERS_LEVEL
+from millpond.wire.feature_levels import HOLDERS_LEVEL, KEY_SEARCH_LEVEL
+from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.metadata.results import Refused
+from millpond_broker.core.metadata.topics import check_may_grow
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.queues.dispatchers import Dispatchers
+from millpond_broker.replication.keyed_records import KeySearch
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -47,11 +52,23 @@ class _Counted(NamedTuple):
     is_in_order: bool
 
 
-_CODEC: Final = EventCodec({"count": _Count, "counted": _Counted})
+class _Search(NamedTuple):
+    """Asks a partition's leader for a `_Searched`."""
+
+    topic_id: str
+    partition: int
+
+
+class _Searched(NamedTuple):
+    has_keys: bool
+
+
+_Question = Callable[[str, int], _Count | _Search]
+_CODEC: Final = EventCodec({"count": _Count, "counted": _Counted, "search": _Search, "searched": _Searched})
 
 
 class Growth:
-    """Checks a topic's queues before it grows, and answers the other brokers that do."""
+    """Checks a topic's queues and keys before it grows, and answers the other brokers that do."""
 
     def __init__(
         self,
@@ -66,8 +83,9 @@ class Growth:
         self._dispatchers = dispatchers
         self._others = others
         self._broker_id = broker_id
+        self._search = KeySearch()
 
-    async def check(self, name: str, partitions: int) -> None:
+    async def check(self, name: str, partitions: int, *, reorders_keys: bool) -> None:
         """Check that a topic may grow to this many partitions.
 
         Raises InvalidRequest if later messages could overtake earlier ones, and a retriable error if a leader
@@ -89,7 +107,7 @@ class Growth:
         ]
         with_queues = topic if name.endswith(DEAD_LETTERS) else owner_of(image, topic)
         for group in with_queues.queues:
-            answers = await self._ask_all(group, places)
+            answers = await self._ask_all(partial(_Count, group), places)
             count = sum(answer.unsettled for answer in answers)
             if count and any(answer.is_in_order for answer in answers):
                 raise InvalidRequest(
@@ -97,28 +115,49 @@ class Growth:
                     f" {name!r}, which later ones in new partitions would overtake; add partitions when"
                     " it is empty, or give up the order first"
                 )
+        # A standby follows its source, and the keys of a task queue only identify jobs.
+        if reorders_keys or not places or image.role.is_read_only or is_queue_of_app(name):
+            return
+        check_may_grow(topic)  # no option helps a compacted topic
+        if image.feature_level < KEY_SEARCH_LEVEL:  # only this broker's replicas can be searched
+            places = [(it, number) for it, number in places if self._broker_id in it.partitions[number].isr]
+        if any(answer.has_keys for answer in await self._ask_all(_Search, places)):
+            raise InvalidRequest(
+                reason=f"{name!r} has keyed records. With more partitions, most keys would move, and their"
+                " new records could be read before their old ones. Create a new topic; or, to give up that"
+                f" order: millpond topic alter {name} --partitions {partitions} --reorder-keys"
+                " (`millpond apply` has the same option, and the API has `reorder_keys`)"
+            )
 
-    async def _ask_all(self, group: str, places: Sequence[tuple[TopicImage, int]]) -> list[_Counted]:
+    async def _ask_all(self, question: _Question, places: Sequence[tuple[TopicImage, int]]) -> list[Any]:
         """Ask the leaders of these partitions, AT_ONCE at a time. Raises the first error."""
-        answers: list[_Counted] = []
+        answers = []
         for at in range(0, len(places), AT_ONCE):
-            asking = (self._ask(group, *place) for place in places[at : at + AT_ONCE])
+            asking = (self._ask(question, *place) for place in places[at : at + AT_ONCE])
             for answer in await asyncio.gather(*asking, return_exceptions=True):
                 if isinstance(answer, BaseException):
                     raise answer
                 answers.append(answer)
         return answers
 
-    async def _ask(self, group: str, topic: TopicImage, number: int) -> _Counted:
-        request = _Count(group, topic.topic_id.hex(), number)
+    async def _ask(self, question: _Question, topic: TopicImage, number: int) -> object:
+        request = question(topic.topic_id.hex(), number)
         leader = topic.partitions[number].leader
         if leader is None:
-            raise BrokerNotReady(reason=f"{topic.name}-{number} has no leader that could count its queues")
-        if leader == self._broker_id:
+            raise BrokerNotReady(reason=f"{topic.name}-{number} has no leader that could check its order")
+        is_unknown_to_others = question is _Search and self._metadata.image.feature_level < KEY_SEARCH_LEVEL
+        if leader == self._broker_id or is_unknown_to_others:
+            return await self._respond(request)
+        return _CODEC.decode(await self._others.ask(leader, Coordinate(FOR_LEADER, _CODEC.encode(request))))
+
+    async def _respond(self, request: _Count | _Search) -> _Counted | _Searched:
+        if isinstance(request, _Count):
             return await self._count(request)
-        reply = _CODEC.decode(await self._others.ask(leader, Coordinate(FOR_LEADER, _CODEC.encode(request))))
-        assert isinstance(reply, _Counted), "there is one kind of reply"
-        return reply
+        try:
+            partition = self._partitions.find(bytes.fromhex(request.topic_id), request.partition)
+        except MillpondError as error:  # the metadata of either broker may be behind
+            raise BrokerNotReady(reason=f"the topic cannot be searched for keys now: {error}") from None
+        return _Searched(await self._search.has_keys(partition))
 
     async def _count(self, request: _Count) -> _Counted:
         place = bytes.fromhex(request.topic_id), request.partition
@@ -139,10 +178,10 @@ class Growth:
         return _Counted(counts.ready + counts.leased + counts.waiting, table.is_in_order)
 
     async def answer(self, question: Coordinate) -> Reply:
-        """Count a queue in a partition that this broker leads."""
+        """Respond to a question about a partition that this broker leads."""
         try:
             request = _CODEC.decode(question.request)
-            assert isinstance(request, _Count), "there is one kind of request"
-            return Coordinated(_CODEC.encode(await self._count(request)))
+            assert isinstance(request, _Count | _Search), "there are two kinds of requests"
+            return Coordinated(_CODEC.encode(await self._respond(request)))
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))

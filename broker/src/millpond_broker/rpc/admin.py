@@ -44,6 +44,7 @@ class AdminService:
         """Return the gRPC handlers by method name."""
         return {
             "CreateTopic": unary(admin_pb2.CreateTopicRequest, self._create, CHANGE_BYTES_MAX),
+            "CheckTopic": unary(admin_pb2.CheckTopicRequest, self._check, CHANGE_BYTES_MAX),
             "DeleteTopic": unary(admin_pb2.DeleteTopicRequest, self._delete, CHANGE_BYTES_MAX),
             "AlterTopic": unary(admin_pb2.AlterTopicRequest, self._alter, CHANGE_BYTES_MAX),
             "ListTopicSettings": unary(admin_pb2.ListTopicSettingsRequest, self._list_topic_settings),
@@ -81,6 +82,12 @@ class AdminService:
         )
         return self._topic_response(topic, version)
 
+    async def _check(self, request: admin_pb2.CheckTopicRequest) -> admin_pb2.CheckTopicResponse:
+        declared = request.declared
+        numbers = {field.name: value for field, value in declared.ListFields() if isinstance(value, int)}
+        self._broker.topics().check(declared.name, numbers, dict(declared.config), request.version)
+        return admin_pb2.CheckTopicResponse()
+
     def _topic_response(self, topic: TopicImage, version: int) -> admin_pb2.TopicResponse:
         level = self._broker.metadata().feature_level
         return admin_pb2.TopicResponse(topic=topic_message(topic, level), version=version)
@@ -108,7 +115,9 @@ class AdminService:
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:
         quota = meter()
         if request.HasField("partitions"):
-            await self._broker.queues().growth.check(request.name, request.partitions)
+            await self._broker.queues().growth.check(
+                request.name, request.partitions, reorders_keys=request.reorder_keys
+            )
         topic, version = await self._broker.topics().alter(
             request.name,
             partitions=request.partitions if request.HasField("partitions") else None,

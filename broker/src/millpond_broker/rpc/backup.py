@@ -19,6 +19,7 @@ from millpond.v1.admin_pb2 import AlterQueueRequest, CreateTopicRequest, QueueDe
 from millpond.v1.rights_pb2 import AccessRule, ChangeMembersRequest, ChangeQuotaRequest
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.known_lines import KnownLines
+from millpond.wire.origins import EARLIER_NOTE
 from millpond.wire.schedules import made_id
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
@@ -66,10 +67,7 @@ class BackupService:
             cluster_id=image.cluster_id or b"",
             version=current.version,
             has_withdrawals=image.access.has_withdrawals or has_had_role,
-            topics=[
-                pb.StoredTopic(topic_id=topic.topic_id, request=_create_topic_request(topic))
-                for topic in topics
-            ],
+            topics=map(_stored_topic, topics),
             queues=_alter_queue_requests(topics),
             queue_defaults=[
                 QueueDefaults(pattern=pattern, settings=dict(to_pairs(settings)))
@@ -192,14 +190,17 @@ class BackupService:
         return pb.RestoreProgressResponse(next_part=next_part)
 
 
-def _create_topic_request(topic: TopicImage) -> CreateTopicRequest:
-    return CreateTopicRequest(
+def _stored_topic(topic: TopicImage) -> pb.StoredTopic:
+    config = dict(topic.config_set)
+    earlier = config.pop(EARLIER_NOTE, "")  # an older `millpond apply` would take it for a user's note
+    request = CreateTopicRequest(
         name=topic.name,
         partitions=len(topic.partitions),
         replicas=topic.replicas,
         min_insync=topic.min_insync,
-        config=dict(topic.config_set),
+        config=config,
     )
+    return pb.StoredTopic(topic_id=topic.topic_id, request=request, earlier_settings=earlier)
 
 
 def _alter_queue_requests(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRequest]:

@@ -10,6 +10,7 @@ from typing import Final
 from millpond.v1 import errors_pb2, metadata_pb2
 from millpond.wire.errors import MillpondError
 from millpond.wire.feature_levels import CLIENT_ID_LEVEL, DEFINITIONS_LEVEL, EXACT_LEVEL_MAX
+from millpond.wire.origins import EARLIER_NOTE
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
@@ -107,7 +108,7 @@ def _broker_message(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Brok
 
 def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
     """Convert one topic with its partitions and all effective settings."""
-    notes = {key: text for key, text in topic.config_set if key.startswith(NOTE)}
+    notes = {key: text for key, text in topic.config_set if key.startswith(NOTE) and key != EARLIER_NOTE}
     return metadata_pb2.Topic(
         name=shown_name(topic),
         topic_id=topic.topic_id,

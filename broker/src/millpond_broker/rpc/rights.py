@@ -115,6 +115,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
             unless=Unless(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
             note="a companion topic: write to the topic that it belongs to",
         ),
+        "AdminService/CheckTopic": _served(MethodRights((_topic(_DESCRIBE, "declared.name"),))),
         "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
         "AdminService/AlterTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
         "AdminService/ListTopicSettings": _served(MethodRights()),

@@ -26,6 +26,7 @@ from millpond.wire.feature_levels import TRIMS_LEVEL
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
+from millpond_broker.core.cluster.declarations import check_declared
 from millpond_broker.core.cluster.internal_topics import check_not_internal, is_internal, topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
@@ -148,6 +149,14 @@ class Topics:
         async with self._adding:
             created = await self._place_partitions(plan_topic)
         return await self._wait_for_leaders(created.topic_id, name)
+
+    def check(self, name: str, numbers: Mapping[str, int], config: Mapping[str, str], version: int) -> None:
+        """Compare a declaration with the topic, in this metadata version or a later one (rule 81). Raises
+        InvalidConfig, UnknownTopic, BrokerNotReady.
+        """
+        if self._metadata.image.version < version:
+            raise BrokerNotReady(reason="its metadata is behind the client's")
+        check_declared(self._find_changeable_topic(name), numbers, config)
 
     async def delete(self, name: str) -> int:
         """Delete a topic, its companions and their files. Return the metadata version without them. Raises

@@ -73,7 +73,7 @@ class Heartbeats:
             self._wake.clear()
 
     async def _exchange_heartbeats(self, client: millpond.Client) -> None:
-        await client.admin.create_topic(GATEWAYS, partitions=1, config=CONFIG, exist_ok=True)
+        await client.admin.create_topic(GATEWAYS, partitions=1, config=CONFIG, exist_ok="unchecked")
         table: Any = client.table(GATEWAYS, on_change=self._on_heartbeat, need="control")
         try:
             await table

@@ -57,7 +57,7 @@ class RefusedTopics:
         with suppress(MillpondError):  # on an error, only this gateway knows of the refusal
             async with self._client() as client, client.producer(need="control") as producer:
                 await client.admin.create_topic(
-                    TOPIC, partitions=1, config=CONFIG, exist_ok=True, timeout=ASK_SECONDS
+                    TOPIC, partitions=1, config=CONFIG, exist_ok="unchecked", timeout=ASK_SECONDS
                 )
                 await producer.send(TOPIC, reason.encode(), key=name.encode(), timeout=ASK_SECONDS)
             self._keep(name, reason, TRUST_SECONDS)

@@ -179,7 +179,9 @@ class SessionPool:
         self.has_all_rights = self._may("read", *TOPICS) and self._may("write", *TOPICS)
         for name, (partitions, config) in TOPICS.items():
             if self._may("administer", name):
-                await client.admin.create_topic(name, partitions=partitions, config=config, exist_ok=True)
+                await client.admin.create_topic(
+                    name, partitions=partitions, config=config, exist_ok="unchecked"
+                )
 
     def _may(self, operation: str, *topics: str) -> bool:
         return all(may(self._login, operation, topic) for topic in topics)

@@ -112,6 +112,96 @@ func (x *CreateTopicRequest) GetCompanionOf() string {
 	return ""
 }
 
+type CheckTopicRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only what it sets is compared.
+	Declared *CreateTopicRequest `protobuf:"bytes,1,opt,name=declared,proto3" json:"declared,omitempty"`
+	// The metadata version that the client has seen. A broker that is behind responds with BROKER_NOT_READY.
+	Version       int64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckTopicRequest) Reset() {
+	*x = CheckTopicRequest{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckTopicRequest) ProtoMessage() {}
+
+func (x *CheckTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckTopicRequest.ProtoReflect.Descriptor instead.
+func (*CheckTopicRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CheckTopicRequest) GetDeclared() *CreateTopicRequest {
+	if x != nil {
+		return x.Declared
+	}
+	return nil
+}
+
+func (x *CheckTopicRequest) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+type CheckTopicResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckTopicResponse) Reset() {
+	*x = CheckTopicResponse{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckTopicResponse) ProtoMessage() {}
+
+func (x *CheckTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckTopicResponse.ProtoReflect.Descriptor instead.
+func (*CheckTopicResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{2}
+}
+
 type TopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -123,7 +213,7 @@ type TopicResponse struct {
 
 func (x *TopicResponse) Reset() {
 	*x = TopicResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[1]
+	mi := &file_millpond_v1_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -135,7 +225,7 @@ func (x *TopicResponse) String() string {
 func (*TopicResponse) ProtoMessage() {}
 
 func (x *TopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[1]
+	mi := &file_millpond_v1_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -148,7 +238,7 @@ func (x *TopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicResponse.ProtoReflect.Descriptor instead.
 func (*TopicResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{1}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *TopicResponse) GetTopic() *Topic {
@@ -174,7 +264,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[2]
+	mi := &file_millpond_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -186,7 +276,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[2]
+	mi := &file_millpond_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -199,7 +289,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -218,7 +308,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[3]
+	mi := &file_millpond_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -230,7 +320,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[3]
+	mi := &file_millpond_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -243,7 +333,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DeleteTopicResponse) GetVersion() int64 {
@@ -265,14 +355,16 @@ type AlterTopicRequest struct {
 	MinInsync *uint32 `protobuf:"varint,5,opt,name=min_insync,json=minInsync,proto3,oneof" json:"min_insync,omitempty"`
 	// The replica count for new partitions, and the upper limit of `min_insync`. Existing partitions change
 	// only through a reassignment. Absent: unchanged.
-	Replicas      *uint32 `protobuf:"varint,6,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
+	Replicas *uint32 `protobuf:"varint,6,opt,name=replicas,proto3,oneof" json:"replicas,omitempty"`
+	// Add partitions even if the topic has keyed records. A key's new records may then be read before its old ones.
+	ReorderKeys   bool `protobuf:"varint,7,opt,name=reorder_keys,json=reorderKeys,proto3" json:"reorder_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AlterTopicRequest) Reset() {
 	*x = AlterTopicRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[4]
+	mi := &file_millpond_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -284,7 +376,7 @@ func (x *AlterTopicRequest) String() string {
 func (*AlterTopicRequest) ProtoMessage() {}
 
 func (x *AlterTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[4]
+	mi := &file_millpond_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -297,7 +389,7 @@ func (x *AlterTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterTopicRequest.ProtoReflect.Descriptor instead.
 func (*AlterTopicRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AlterTopicRequest) GetName() string {
@@ -342,6 +434,13 @@ func (x *AlterTopicRequest) GetReplicas() uint32 {
 	return 0
 }
 
+func (x *AlterTopicRequest) GetReorderKeys() bool {
+	if x != nil {
+		return x.ReorderKeys
+	}
+	return false
+}
+
 type ListTopicSettingsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -350,7 +449,7 @@ type ListTopicSettingsRequest struct {
 
 func (x *ListTopicSettingsRequest) Reset() {
 	*x = ListTopicSettingsRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[5]
+	mi := &file_millpond_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +461,7 @@ func (x *ListTopicSettingsRequest) String() string {
 func (*ListTopicSettingsRequest) ProtoMessage() {}
 
 func (x *ListTopicSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[5]
+	mi := &file_millpond_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +474,7 @@ func (x *ListTopicSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicSettingsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopicSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 type ListTopicSettingsResponse struct {
@@ -387,7 +486,7 @@ type ListTopicSettingsResponse struct {
 
 func (x *ListTopicSettingsResponse) Reset() {
 	*x = ListTopicSettingsResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[6]
+	mi := &file_millpond_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -399,7 +498,7 @@ func (x *ListTopicSettingsResponse) String() string {
 func (*ListTopicSettingsResponse) ProtoMessage() {}
 
 func (x *ListTopicSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[6]
+	mi := &file_millpond_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -412,7 +511,7 @@ func (x *ListTopicSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopicSettingsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopicSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListTopicSettingsResponse) GetSettings() []*TopicSetting {
@@ -435,7 +534,7 @@ type TopicSetting struct {
 
 func (x *TopicSetting) Reset() {
 	*x = TopicSetting{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[7]
+	mi := &file_millpond_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -447,7 +546,7 @@ func (x *TopicSetting) String() string {
 func (*TopicSetting) ProtoMessage() {}
 
 func (x *TopicSetting) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[7]
+	mi := &file_millpond_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -460,7 +559,7 @@ func (x *TopicSetting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicSetting.ProtoReflect.Descriptor instead.
 func (*TopicSetting) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TopicSetting) GetKey() string {
@@ -502,7 +601,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[8]
+	mi := &file_millpond_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -514,7 +613,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[8]
+	mi := &file_millpond_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -527,7 +626,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TrimTopicRequest) GetTopicId() []byte {
@@ -555,7 +654,7 @@ type TrimPartition struct {
 
 func (x *TrimPartition) Reset() {
 	*x = TrimPartition{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[9]
+	mi := &file_millpond_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -567,7 +666,7 @@ func (x *TrimPartition) String() string {
 func (*TrimPartition) ProtoMessage() {}
 
 func (x *TrimPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[9]
+	mi := &file_millpond_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -580,7 +679,7 @@ func (x *TrimPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimPartition.ProtoReflect.Descriptor instead.
 func (*TrimPartition) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TrimPartition) GetPartition() uint32 {
@@ -607,7 +706,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[10]
+	mi := &file_millpond_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -619,7 +718,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[10]
+	mi := &file_millpond_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -632,7 +731,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TrimTopicResponse) GetLogStarts() map[uint32]int64 {
@@ -653,7 +752,7 @@ type GiveUpDamagedRequest struct {
 
 func (x *GiveUpDamagedRequest) Reset() {
 	*x = GiveUpDamagedRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[11]
+	mi := &file_millpond_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -665,7 +764,7 @@ func (x *GiveUpDamagedRequest) String() string {
 func (*GiveUpDamagedRequest) ProtoMessage() {}
 
 func (x *GiveUpDamagedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[11]
+	mi := &file_millpond_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -678,7 +777,7 @@ func (x *GiveUpDamagedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpDamagedRequest.ProtoReflect.Descriptor instead.
 func (*GiveUpDamagedRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GiveUpDamagedRequest) GetTopicId() []byte {
@@ -705,7 +804,7 @@ type GiveUpDamagedResponse struct {
 
 func (x *GiveUpDamagedResponse) Reset() {
 	*x = GiveUpDamagedResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[12]
+	mi := &file_millpond_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -717,7 +816,7 @@ func (x *GiveUpDamagedResponse) String() string {
 func (*GiveUpDamagedResponse) ProtoMessage() {}
 
 func (x *GiveUpDamagedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[12]
+	mi := &file_millpond_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -730,7 +829,7 @@ func (x *GiveUpDamagedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpDamagedResponse.ProtoReflect.Descriptor instead.
 func (*GiveUpDamagedResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GiveUpDamagedResponse) GetLost() map[int64]int64 {
@@ -757,7 +856,7 @@ type CompactTopicRequest struct {
 
 func (x *CompactTopicRequest) Reset() {
 	*x = CompactTopicRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[13]
+	mi := &file_millpond_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +868,7 @@ func (x *CompactTopicRequest) String() string {
 func (*CompactTopicRequest) ProtoMessage() {}
 
 func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[13]
+	mi := &file_millpond_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +881,7 @@ func (x *CompactTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactTopicRequest.ProtoReflect.Descriptor instead.
 func (*CompactTopicRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CompactTopicRequest) GetTopicId() []byte {
@@ -822,7 +921,7 @@ type CompactTopicResponse struct {
 
 func (x *CompactTopicResponse) Reset() {
 	*x = CompactTopicResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[14]
+	mi := &file_millpond_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -834,7 +933,7 @@ func (x *CompactTopicResponse) String() string {
 func (*CompactTopicResponse) ProtoMessage() {}
 
 func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[14]
+	mi := &file_millpond_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -847,7 +946,7 @@ func (x *CompactTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactTopicResponse.ProtoReflect.Descriptor instead.
 func (*CompactTopicResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CompactTopicResponse) GetPartitions() []*CompactedPartition {
@@ -872,7 +971,7 @@ type CompactedPartition struct {
 
 func (x *CompactedPartition) Reset() {
 	*x = CompactedPartition{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[15]
+	mi := &file_millpond_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -884,7 +983,7 @@ func (x *CompactedPartition) String() string {
 func (*CompactedPartition) ProtoMessage() {}
 
 func (x *CompactedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[15]
+	mi := &file_millpond_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -897,7 +996,7 @@ func (x *CompactedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompactedPartition.ProtoReflect.Descriptor instead.
 func (*CompactedPartition) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CompactedPartition) GetPartition() uint32 {
@@ -945,7 +1044,7 @@ type ReassignPartitionsRequest struct {
 
 func (x *ReassignPartitionsRequest) Reset() {
 	*x = ReassignPartitionsRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[16]
+	mi := &file_millpond_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -957,7 +1056,7 @@ func (x *ReassignPartitionsRequest) String() string {
 func (*ReassignPartitionsRequest) ProtoMessage() {}
 
 func (x *ReassignPartitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[16]
+	mi := &file_millpond_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -970,7 +1069,7 @@ func (x *ReassignPartitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReassignPartitionsRequest.ProtoReflect.Descriptor instead.
 func (*ReassignPartitionsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ReassignPartitionsRequest) GetName() string {
@@ -998,7 +1097,7 @@ type PartitionReplicas struct {
 
 func (x *PartitionReplicas) Reset() {
 	*x = PartitionReplicas{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[17]
+	mi := &file_millpond_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1010,7 +1109,7 @@ func (x *PartitionReplicas) String() string {
 func (*PartitionReplicas) ProtoMessage() {}
 
 func (x *PartitionReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[17]
+	mi := &file_millpond_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1023,7 +1122,7 @@ func (x *PartitionReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionReplicas.ProtoReflect.Descriptor instead.
 func (*PartitionReplicas) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PartitionReplicas) GetPartition() uint32 {
@@ -1055,7 +1154,7 @@ type ElectLeadersRequest struct {
 
 func (x *ElectLeadersRequest) Reset() {
 	*x = ElectLeadersRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[18]
+	mi := &file_millpond_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1067,7 +1166,7 @@ func (x *ElectLeadersRequest) String() string {
 func (*ElectLeadersRequest) ProtoMessage() {}
 
 func (x *ElectLeadersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[18]
+	mi := &file_millpond_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1080,7 +1179,7 @@ func (x *ElectLeadersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectLeadersRequest.ProtoReflect.Descriptor instead.
 func (*ElectLeadersRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ElectLeadersRequest) GetName() string {
@@ -1115,7 +1214,7 @@ type ElectLeadersResponse struct {
 
 func (x *ElectLeadersResponse) Reset() {
 	*x = ElectLeadersResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[19]
+	mi := &file_millpond_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1127,7 +1226,7 @@ func (x *ElectLeadersResponse) String() string {
 func (*ElectLeadersResponse) ProtoMessage() {}
 
 func (x *ElectLeadersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[19]
+	mi := &file_millpond_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1140,7 +1239,7 @@ func (x *ElectLeadersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ElectLeadersResponse.ProtoReflect.Descriptor instead.
 func (*ElectLeadersResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ElectLeadersResponse) GetElected() []*LedPartition {
@@ -1169,7 +1268,7 @@ type LedPartition struct {
 
 func (x *LedPartition) Reset() {
 	*x = LedPartition{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[20]
+	mi := &file_millpond_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1181,7 +1280,7 @@ func (x *LedPartition) String() string {
 func (*LedPartition) ProtoMessage() {}
 
 func (x *LedPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[20]
+	mi := &file_millpond_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1194,7 +1293,7 @@ func (x *LedPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LedPartition.ProtoReflect.Descriptor instead.
 func (*LedPartition) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *LedPartition) GetTopic() string {
@@ -1227,7 +1326,7 @@ type DrainBrokerRequest struct {
 
 func (x *DrainBrokerRequest) Reset() {
 	*x = DrainBrokerRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[21]
+	mi := &file_millpond_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1239,7 +1338,7 @@ func (x *DrainBrokerRequest) String() string {
 func (*DrainBrokerRequest) ProtoMessage() {}
 
 func (x *DrainBrokerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[21]
+	mi := &file_millpond_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1252,7 +1351,7 @@ func (x *DrainBrokerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainBrokerRequest.ProtoReflect.Descriptor instead.
 func (*DrainBrokerRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DrainBrokerRequest) GetBrokerId() uint32 {
@@ -1275,7 +1374,7 @@ type DrainBrokerResponse struct {
 
 func (x *DrainBrokerResponse) Reset() {
 	*x = DrainBrokerResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[22]
+	mi := &file_millpond_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1386,7 @@ func (x *DrainBrokerResponse) String() string {
 func (*DrainBrokerResponse) ProtoMessage() {}
 
 func (x *DrainBrokerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[22]
+	mi := &file_millpond_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1399,7 @@ func (x *DrainBrokerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainBrokerResponse.ProtoReflect.Descriptor instead.
 func (*DrainBrokerResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DrainBrokerResponse) GetMoved() []*LedPartition {
@@ -1337,7 +1436,7 @@ type BalanceRequest struct {
 
 func (x *BalanceRequest) Reset() {
 	*x = BalanceRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[23]
+	mi := &file_millpond_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1349,7 +1448,7 @@ func (x *BalanceRequest) String() string {
 func (*BalanceRequest) ProtoMessage() {}
 
 func (x *BalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[23]
+	mi := &file_millpond_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1362,7 +1461,7 @@ func (x *BalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceRequest.ProtoReflect.Descriptor instead.
 func (*BalanceRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BalanceRequest) GetOn() bool {
@@ -1400,7 +1499,7 @@ type BalanceResponse struct {
 
 func (x *BalanceResponse) Reset() {
 	*x = BalanceResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[24]
+	mi := &file_millpond_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1412,7 +1511,7 @@ func (x *BalanceResponse) String() string {
 func (*BalanceResponse) ProtoMessage() {}
 
 func (x *BalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[24]
+	mi := &file_millpond_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1425,7 +1524,7 @@ func (x *BalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceResponse.ProtoReflect.Descriptor instead.
 func (*BalanceResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BalanceResponse) GetOn() bool {
@@ -1472,7 +1571,7 @@ type SetLeavingRequest struct {
 
 func (x *SetLeavingRequest) Reset() {
 	*x = SetLeavingRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[25]
+	mi := &file_millpond_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1484,7 +1583,7 @@ func (x *SetLeavingRequest) String() string {
 func (*SetLeavingRequest) ProtoMessage() {}
 
 func (x *SetLeavingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[25]
+	mi := &file_millpond_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1497,7 +1596,7 @@ func (x *SetLeavingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeavingRequest.ProtoReflect.Descriptor instead.
 func (*SetLeavingRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SetLeavingRequest) GetBrokerIds() []uint32 {
@@ -1517,7 +1616,7 @@ type ForgetBrokerRequest struct {
 
 func (x *ForgetBrokerRequest) Reset() {
 	*x = ForgetBrokerRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[26]
+	mi := &file_millpond_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1529,7 +1628,7 @@ func (x *ForgetBrokerRequest) String() string {
 func (*ForgetBrokerRequest) ProtoMessage() {}
 
 func (x *ForgetBrokerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[26]
+	mi := &file_millpond_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1542,7 +1641,7 @@ func (x *ForgetBrokerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetBrokerRequest.ProtoReflect.Descriptor instead.
 func (*ForgetBrokerRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ForgetBrokerRequest) GetBrokerId() uint32 {
@@ -1568,7 +1667,7 @@ type BrokersResponse struct {
 
 func (x *BrokersResponse) Reset() {
 	*x = BrokersResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[27]
+	mi := &file_millpond_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1580,7 +1679,7 @@ func (x *BrokersResponse) String() string {
 func (*BrokersResponse) ProtoMessage() {}
 
 func (x *BrokersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[27]
+	mi := &file_millpond_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1593,7 +1692,7 @@ func (x *BrokersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrokersResponse.ProtoReflect.Descriptor instead.
 func (*BrokersResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BrokersResponse) GetVersion() int64 {
@@ -1612,7 +1711,7 @@ type AddVoterRequest struct {
 
 func (x *AddVoterRequest) Reset() {
 	*x = AddVoterRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[28]
+	mi := &file_millpond_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1723,7 @@ func (x *AddVoterRequest) String() string {
 func (*AddVoterRequest) ProtoMessage() {}
 
 func (x *AddVoterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[28]
+	mi := &file_millpond_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1736,7 @@ func (x *AddVoterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddVoterRequest.ProtoReflect.Descriptor instead.
 func (*AddVoterRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AddVoterRequest) GetBrokerId() uint32 {
@@ -1656,7 +1755,7 @@ type RemoveVoterRequest struct {
 
 func (x *RemoveVoterRequest) Reset() {
 	*x = RemoveVoterRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[29]
+	mi := &file_millpond_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1668,7 +1767,7 @@ func (x *RemoveVoterRequest) String() string {
 func (*RemoveVoterRequest) ProtoMessage() {}
 
 func (x *RemoveVoterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[29]
+	mi := &file_millpond_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1681,7 +1780,7 @@ func (x *RemoveVoterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveVoterRequest.ProtoReflect.Descriptor instead.
 func (*RemoveVoterRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RemoveVoterRequest) GetBrokerId() uint32 {
@@ -1702,7 +1801,7 @@ type VotersResponse struct {
 
 func (x *VotersResponse) Reset() {
 	*x = VotersResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[30]
+	mi := &file_millpond_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1813,7 @@ func (x *VotersResponse) String() string {
 func (*VotersResponse) ProtoMessage() {}
 
 func (x *VotersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[30]
+	mi := &file_millpond_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1826,7 @@ func (x *VotersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VotersResponse.ProtoReflect.Descriptor instead.
 func (*VotersResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *VotersResponse) GetVoters() []uint32 {
@@ -1752,7 +1851,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[31]
+	mi := &file_millpond_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +1863,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[31]
+	mi := &file_millpond_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,7 +1876,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 type ListQueuesResponse struct {
@@ -1791,7 +1890,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[32]
+	mi := &file_millpond_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1803,7 +1902,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[32]
+	mi := &file_millpond_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1816,7 +1915,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*Queue {
@@ -1852,7 +1951,7 @@ type Queue struct {
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[33]
+	mi := &file_millpond_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1864,7 +1963,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[33]
+	mi := &file_millpond_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1877,7 +1976,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Queue) GetTopic() string {
@@ -1913,7 +2012,7 @@ type QueueDefaults struct {
 
 func (x *QueueDefaults) Reset() {
 	*x = QueueDefaults{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[34]
+	mi := &file_millpond_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1925,7 +2024,7 @@ func (x *QueueDefaults) String() string {
 func (*QueueDefaults) ProtoMessage() {}
 
 func (x *QueueDefaults) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[34]
+	mi := &file_millpond_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1938,7 +2037,7 @@ func (x *QueueDefaults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueDefaults.ProtoReflect.Descriptor instead.
 func (*QueueDefaults) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *QueueDefaults) GetPattern() string {
@@ -1973,7 +2072,7 @@ type AlterQueueRequest struct {
 
 func (x *AlterQueueRequest) Reset() {
 	*x = AlterQueueRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[35]
+	mi := &file_millpond_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1985,7 +2084,7 @@ func (x *AlterQueueRequest) String() string {
 func (*AlterQueueRequest) ProtoMessage() {}
 
 func (x *AlterQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[35]
+	mi := &file_millpond_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1998,7 +2097,7 @@ func (x *AlterQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterQueueRequest.ProtoReflect.Descriptor instead.
 func (*AlterQueueRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AlterQueueRequest) GetTopic() string {
@@ -2053,7 +2152,7 @@ type QueueResponse struct {
 
 func (x *QueueResponse) Reset() {
 	*x = QueueResponse{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[36]
+	mi := &file_millpond_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2065,7 +2164,7 @@ func (x *QueueResponse) String() string {
 func (*QueueResponse) ProtoMessage() {}
 
 func (x *QueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[36]
+	mi := &file_millpond_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2078,7 +2177,7 @@ func (x *QueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueResponse.ProtoReflect.Descriptor instead.
 func (*QueueResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *QueueResponse) GetQueue() *Queue {
@@ -2105,7 +2204,7 @@ type DeleteQueueRequest struct {
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[37]
+	mi := &file_millpond_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2117,7 +2216,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[37]
+	mi := &file_millpond_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2130,7 +2229,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DeleteQueueRequest) GetTopic() string {
@@ -2157,7 +2256,7 @@ type SetQueueDefaultsRequest struct {
 
 func (x *SetQueueDefaultsRequest) Reset() {
 	*x = SetQueueDefaultsRequest{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[38]
+	mi := &file_millpond_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2169,7 +2268,7 @@ func (x *SetQueueDefaultsRequest) String() string {
 func (*SetQueueDefaultsRequest) ProtoMessage() {}
 
 func (x *SetQueueDefaultsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[38]
+	mi := &file_millpond_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2182,7 +2281,7 @@ func (x *SetQueueDefaultsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQueueDefaultsRequest.ProtoReflect.Descriptor instead.
 func (*SetQueueDefaultsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SetQueueDefaultsRequest) GetDefaults() *QueueDefaults {
@@ -2201,7 +2300,7 @@ type QueuesChanged struct {
 
 func (x *QueuesChanged) Reset() {
 	*x = QueuesChanged{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[39]
+	mi := &file_millpond_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +2312,7 @@ func (x *QueuesChanged) String() string {
 func (*QueuesChanged) ProtoMessage() {}
 
 func (x *QueuesChanged) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[39]
+	mi := &file_millpond_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +2325,7 @@ func (x *QueuesChanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueuesChanged.ProtoReflect.Descriptor instead.
 func (*QueuesChanged) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *QueuesChanged) GetVersion() int64 {
@@ -2255,14 +2354,18 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
 	"\t_replicasB\r\n" +
-	"\v_min_insync\"S\n" +
+	"\v_min_insync\"j\n" +
+	"\x11CheckTopicRequest\x12;\n" +
+	"\bdeclared\x18\x01 \x01(\v2\x1f.millpond.v1.CreateTopicRequestR\bdeclared\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x03R\aversion\"\x14\n" +
+	"\x12CheckTopicResponse\"S\n" +
 	"\rTopicResponse\x12(\n" +
 	"\x05topic\x18\x01 \x01(\v2\x12.millpond.v1.TopicR\x05topic\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x03R\aversion\"(\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"/\n" +
 	"\x13DeleteTopicResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x03R\aversion\"\xc5\x02\n" +
+	"\aversion\x18\x01 \x01(\x03R\aversion\"\xe8\x02\n" +
 	"\x11AlterTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12#\n" +
 	"\n" +
@@ -2272,7 +2375,8 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x05unset\x18\x04 \x03(\tR\x05unset\x12\"\n" +
 	"\n" +
 	"min_insync\x18\x05 \x01(\rH\x01R\tminInsync\x88\x01\x01\x12\x1f\n" +
-	"\breplicas\x18\x06 \x01(\rH\x02R\breplicas\x88\x01\x01\x1a6\n" +
+	"\breplicas\x18\x06 \x01(\rH\x02R\breplicas\x88\x01\x01\x12!\n" +
+	"\freorder_keys\x18\a \x01(\bR\vreorderKeys\x1a6\n" +
 	"\bSetEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\r\n" +
@@ -2425,9 +2529,11 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x17SetQueueDefaultsRequest\x126\n" +
 	"\bdefaults\x18\x01 \x01(\v2\x1a.millpond.v1.QueueDefaultsR\bdefaults\")\n" +
 	"\rQueuesChanged\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x03R\aversion2\x85\f\n" +
+	"\aversion\x18\x01 \x01(\x03R\aversion2\xd4\f\n" +
 	"\fAdminService\x12J\n" +
-	"\vCreateTopic\x12\x1f.millpond.v1.CreateTopicRequest\x1a\x1a.millpond.v1.TopicResponse\x12P\n" +
+	"\vCreateTopic\x12\x1f.millpond.v1.CreateTopicRequest\x1a\x1a.millpond.v1.TopicResponse\x12M\n" +
+	"\n" +
+	"CheckTopic\x12\x1e.millpond.v1.CheckTopicRequest\x1a\x1f.millpond.v1.CheckTopicResponse\x12P\n" +
 	"\vDeleteTopic\x12\x1f.millpond.v1.DeleteTopicRequest\x1a .millpond.v1.DeleteTopicResponse\x12H\n" +
 	"\n" +
 	"AlterTopic\x12\x1e.millpond.v1.AlterTopicRequest\x1a\x1a.millpond.v1.TopicResponse\x12b\n" +
@@ -2463,122 +2569,127 @@ func file_millpond_v1_admin_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_admin_proto_rawDescData
 }
 
-var file_millpond_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
+var file_millpond_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_millpond_v1_admin_proto_goTypes = []any{
 	(*CreateTopicRequest)(nil),        // 0: millpond.v1.CreateTopicRequest
-	(*TopicResponse)(nil),             // 1: millpond.v1.TopicResponse
-	(*DeleteTopicRequest)(nil),        // 2: millpond.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 3: millpond.v1.DeleteTopicResponse
-	(*AlterTopicRequest)(nil),         // 4: millpond.v1.AlterTopicRequest
-	(*ListTopicSettingsRequest)(nil),  // 5: millpond.v1.ListTopicSettingsRequest
-	(*ListTopicSettingsResponse)(nil), // 6: millpond.v1.ListTopicSettingsResponse
-	(*TopicSetting)(nil),              // 7: millpond.v1.TopicSetting
-	(*TrimTopicRequest)(nil),          // 8: millpond.v1.TrimTopicRequest
-	(*TrimPartition)(nil),             // 9: millpond.v1.TrimPartition
-	(*TrimTopicResponse)(nil),         // 10: millpond.v1.TrimTopicResponse
-	(*GiveUpDamagedRequest)(nil),      // 11: millpond.v1.GiveUpDamagedRequest
-	(*GiveUpDamagedResponse)(nil),     // 12: millpond.v1.GiveUpDamagedResponse
-	(*CompactTopicRequest)(nil),       // 13: millpond.v1.CompactTopicRequest
-	(*CompactTopicResponse)(nil),      // 14: millpond.v1.CompactTopicResponse
-	(*CompactedPartition)(nil),        // 15: millpond.v1.CompactedPartition
-	(*ReassignPartitionsRequest)(nil), // 16: millpond.v1.ReassignPartitionsRequest
-	(*PartitionReplicas)(nil),         // 17: millpond.v1.PartitionReplicas
-	(*ElectLeadersRequest)(nil),       // 18: millpond.v1.ElectLeadersRequest
-	(*ElectLeadersResponse)(nil),      // 19: millpond.v1.ElectLeadersResponse
-	(*LedPartition)(nil),              // 20: millpond.v1.LedPartition
-	(*DrainBrokerRequest)(nil),        // 21: millpond.v1.DrainBrokerRequest
-	(*DrainBrokerResponse)(nil),       // 22: millpond.v1.DrainBrokerResponse
-	(*BalanceRequest)(nil),            // 23: millpond.v1.BalanceRequest
-	(*BalanceResponse)(nil),           // 24: millpond.v1.BalanceResponse
-	(*SetLeavingRequest)(nil),         // 25: millpond.v1.SetLeavingRequest
-	(*ForgetBrokerRequest)(nil),       // 26: millpond.v1.ForgetBrokerRequest
-	(*BrokersResponse)(nil),           // 27: millpond.v1.BrokersResponse
-	(*AddVoterRequest)(nil),           // 28: millpond.v1.AddVoterRequest
-	(*RemoveVoterRequest)(nil),        // 29: millpond.v1.RemoveVoterRequest
-	(*VotersResponse)(nil),            // 30: millpond.v1.VotersResponse
-	(*ListQueuesRequest)(nil),         // 31: millpond.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),        // 32: millpond.v1.ListQueuesResponse
-	(*Queue)(nil),                     // 33: millpond.v1.Queue
-	(*QueueDefaults)(nil),             // 34: millpond.v1.QueueDefaults
-	(*AlterQueueRequest)(nil),         // 35: millpond.v1.AlterQueueRequest
-	(*QueueResponse)(nil),             // 36: millpond.v1.QueueResponse
-	(*DeleteQueueRequest)(nil),        // 37: millpond.v1.DeleteQueueRequest
-	(*SetQueueDefaultsRequest)(nil),   // 38: millpond.v1.SetQueueDefaultsRequest
-	(*QueuesChanged)(nil),             // 39: millpond.v1.QueuesChanged
-	nil,                               // 40: millpond.v1.CreateTopicRequest.ConfigEntry
-	nil,                               // 41: millpond.v1.AlterTopicRequest.SetEntry
-	nil,                               // 42: millpond.v1.TrimTopicResponse.LogStartsEntry
-	nil,                               // 43: millpond.v1.GiveUpDamagedResponse.LostEntry
-	nil,                               // 44: millpond.v1.CompactTopicRequest.StableEndsEntry
-	nil,                               // 45: millpond.v1.Queue.SettingsEntry
-	nil,                               // 46: millpond.v1.QueueDefaults.SettingsEntry
-	nil,                               // 47: millpond.v1.AlterQueueRequest.SetEntry
-	(*Topic)(nil),                     // 48: millpond.v1.Topic
+	(*CheckTopicRequest)(nil),         // 1: millpond.v1.CheckTopicRequest
+	(*CheckTopicResponse)(nil),        // 2: millpond.v1.CheckTopicResponse
+	(*TopicResponse)(nil),             // 3: millpond.v1.TopicResponse
+	(*DeleteTopicRequest)(nil),        // 4: millpond.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 5: millpond.v1.DeleteTopicResponse
+	(*AlterTopicRequest)(nil),         // 6: millpond.v1.AlterTopicRequest
+	(*ListTopicSettingsRequest)(nil),  // 7: millpond.v1.ListTopicSettingsRequest
+	(*ListTopicSettingsResponse)(nil), // 8: millpond.v1.ListTopicSettingsResponse
+	(*TopicSetting)(nil),              // 9: millpond.v1.TopicSetting
+	(*TrimTopicRequest)(nil),          // 10: millpond.v1.TrimTopicRequest
+	(*TrimPartition)(nil),             // 11: millpond.v1.TrimPartition
+	(*TrimTopicResponse)(nil),         // 12: millpond.v1.TrimTopicResponse
+	(*GiveUpDamagedRequest)(nil),      // 13: millpond.v1.GiveUpDamagedRequest
+	(*GiveUpDamagedResponse)(nil),     // 14: millpond.v1.GiveUpDamagedResponse
+	(*CompactTopicRequest)(nil),       // 15: millpond.v1.CompactTopicRequest
+	(*CompactTopicResponse)(nil),      // 16: millpond.v1.CompactTopicResponse
+	(*CompactedPartition)(nil),        // 17: millpond.v1.CompactedPartition
+	(*ReassignPartitionsRequest)(nil), // 18: millpond.v1.ReassignPartitionsRequest
+	(*PartitionReplicas)(nil),         // 19: millpond.v1.PartitionReplicas
+	(*ElectLeadersRequest)(nil),       // 20: millpond.v1.ElectLeadersRequest
+	(*ElectLeadersResponse)(nil),      // 21: millpond.v1.ElectLeadersResponse
+	(*LedPartition)(nil),              // 22: millpond.v1.LedPartition
+	(*DrainBrokerRequest)(nil),        // 23: millpond.v1.DrainBrokerRequest
+	(*DrainBrokerResponse)(nil),       // 24: millpond.v1.DrainBrokerResponse
+	(*BalanceRequest)(nil),            // 25: millpond.v1.BalanceRequest
+	(*BalanceResponse)(nil),           // 26: millpond.v1.BalanceResponse
+	(*SetLeavingRequest)(nil),         // 27: millpond.v1.SetLeavingRequest
+	(*ForgetBrokerRequest)(nil),       // 28: millpond.v1.ForgetBrokerRequest
+	(*BrokersResponse)(nil),           // 29: millpond.v1.BrokersResponse
+	(*AddVoterRequest)(nil),           // 30: millpond.v1.AddVoterRequest
+	(*RemoveVoterRequest)(nil),        // 31: millpond.v1.RemoveVoterRequest
+	(*VotersResponse)(nil),            // 32: millpond.v1.VotersResponse
+	(*ListQueuesRequest)(nil),         // 33: millpond.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),        // 34: millpond.v1.ListQueuesResponse
+	(*Queue)(nil),                     // 35: millpond.v1.Queue
+	(*QueueDefaults)(nil),             // 36: millpond.v1.QueueDefaults
+	(*AlterQueueRequest)(nil),         // 37: millpond.v1.AlterQueueRequest
+	(*QueueResponse)(nil),             // 38: millpond.v1.QueueResponse
+	(*DeleteQueueRequest)(nil),        // 39: millpond.v1.DeleteQueueRequest
+	(*SetQueueDefaultsRequest)(nil),   // 40: millpond.v1.SetQueueDefaultsRequest
+	(*QueuesChanged)(nil),             // 41: millpond.v1.QueuesChanged
+	nil,                               // 42: millpond.v1.CreateTopicRequest.ConfigEntry
+	nil,                               // 43: millpond.v1.AlterTopicRequest.SetEntry
+	nil,                               // 44: millpond.v1.TrimTopicResponse.LogStartsEntry
+	nil,                               // 45: millpond.v1.GiveUpDamagedResponse.LostEntry
+	nil,                               // 46: millpond.v1.CompactTopicRequest.StableEndsEntry
+	nil,                               // 47: millpond.v1.Queue.SettingsEntry
+	nil,                               // 48: millpond.v1.QueueDefaults.SettingsEntry
+	nil,                               // 49: millpond.v1.AlterQueueRequest.SetEntry
+	(*Topic)(nil),                     // 50: millpond.v1.Topic
 }
 var file_millpond_v1_admin_proto_depIdxs = []int32{
-	40, // 0: millpond.v1.CreateTopicRequest.config:type_name -> millpond.v1.CreateTopicRequest.ConfigEntry
-	48, // 1: millpond.v1.TopicResponse.topic:type_name -> millpond.v1.Topic
-	41, // 2: millpond.v1.AlterTopicRequest.set:type_name -> millpond.v1.AlterTopicRequest.SetEntry
-	7,  // 3: millpond.v1.ListTopicSettingsResponse.settings:type_name -> millpond.v1.TopicSetting
-	9,  // 4: millpond.v1.TrimTopicRequest.partitions:type_name -> millpond.v1.TrimPartition
-	42, // 5: millpond.v1.TrimTopicResponse.log_starts:type_name -> millpond.v1.TrimTopicResponse.LogStartsEntry
-	43, // 6: millpond.v1.GiveUpDamagedResponse.lost:type_name -> millpond.v1.GiveUpDamagedResponse.LostEntry
-	44, // 7: millpond.v1.CompactTopicRequest.stable_ends:type_name -> millpond.v1.CompactTopicRequest.StableEndsEntry
-	15, // 8: millpond.v1.CompactTopicResponse.partitions:type_name -> millpond.v1.CompactedPartition
-	17, // 9: millpond.v1.ReassignPartitionsRequest.partitions:type_name -> millpond.v1.PartitionReplicas
-	20, // 10: millpond.v1.ElectLeadersResponse.elected:type_name -> millpond.v1.LedPartition
-	20, // 11: millpond.v1.DrainBrokerResponse.moved:type_name -> millpond.v1.LedPartition
-	20, // 12: millpond.v1.DrainBrokerResponse.remaining:type_name -> millpond.v1.LedPartition
-	33, // 13: millpond.v1.ListQueuesResponse.queues:type_name -> millpond.v1.Queue
-	34, // 14: millpond.v1.ListQueuesResponse.defaults:type_name -> millpond.v1.QueueDefaults
-	45, // 15: millpond.v1.Queue.settings:type_name -> millpond.v1.Queue.SettingsEntry
-	46, // 16: millpond.v1.QueueDefaults.settings:type_name -> millpond.v1.QueueDefaults.SettingsEntry
-	47, // 17: millpond.v1.AlterQueueRequest.set:type_name -> millpond.v1.AlterQueueRequest.SetEntry
-	33, // 18: millpond.v1.QueueResponse.queue:type_name -> millpond.v1.Queue
-	34, // 19: millpond.v1.SetQueueDefaultsRequest.defaults:type_name -> millpond.v1.QueueDefaults
-	0,  // 20: millpond.v1.AdminService.CreateTopic:input_type -> millpond.v1.CreateTopicRequest
-	2,  // 21: millpond.v1.AdminService.DeleteTopic:input_type -> millpond.v1.DeleteTopicRequest
-	4,  // 22: millpond.v1.AdminService.AlterTopic:input_type -> millpond.v1.AlterTopicRequest
-	5,  // 23: millpond.v1.AdminService.ListTopicSettings:input_type -> millpond.v1.ListTopicSettingsRequest
-	8,  // 24: millpond.v1.AdminService.TrimTopic:input_type -> millpond.v1.TrimTopicRequest
-	11, // 25: millpond.v1.AdminService.GiveUpDamaged:input_type -> millpond.v1.GiveUpDamagedRequest
-	13, // 26: millpond.v1.AdminService.CompactTopic:input_type -> millpond.v1.CompactTopicRequest
-	16, // 27: millpond.v1.AdminService.ReassignPartitions:input_type -> millpond.v1.ReassignPartitionsRequest
-	18, // 28: millpond.v1.AdminService.ElectLeaders:input_type -> millpond.v1.ElectLeadersRequest
-	21, // 29: millpond.v1.AdminService.DrainBroker:input_type -> millpond.v1.DrainBrokerRequest
-	25, // 30: millpond.v1.AdminService.SetLeaving:input_type -> millpond.v1.SetLeavingRequest
-	23, // 31: millpond.v1.AdminService.Balance:input_type -> millpond.v1.BalanceRequest
-	26, // 32: millpond.v1.AdminService.ForgetBroker:input_type -> millpond.v1.ForgetBrokerRequest
-	28, // 33: millpond.v1.AdminService.AddVoter:input_type -> millpond.v1.AddVoterRequest
-	29, // 34: millpond.v1.AdminService.RemoveVoter:input_type -> millpond.v1.RemoveVoterRequest
-	31, // 35: millpond.v1.AdminService.ListQueues:input_type -> millpond.v1.ListQueuesRequest
-	35, // 36: millpond.v1.AdminService.AlterQueue:input_type -> millpond.v1.AlterQueueRequest
-	37, // 37: millpond.v1.AdminService.DeleteQueue:input_type -> millpond.v1.DeleteQueueRequest
-	38, // 38: millpond.v1.AdminService.SetQueueDefaults:input_type -> millpond.v1.SetQueueDefaultsRequest
-	1,  // 39: millpond.v1.AdminService.CreateTopic:output_type -> millpond.v1.TopicResponse
-	3,  // 40: millpond.v1.AdminService.DeleteTopic:output_type -> millpond.v1.DeleteTopicResponse
-	1,  // 41: millpond.v1.AdminService.AlterTopic:output_type -> millpond.v1.TopicResponse
-	6,  // 42: millpond.v1.AdminService.ListTopicSettings:output_type -> millpond.v1.ListTopicSettingsResponse
-	10, // 43: millpond.v1.AdminService.TrimTopic:output_type -> millpond.v1.TrimTopicResponse
-	12, // 44: millpond.v1.AdminService.GiveUpDamaged:output_type -> millpond.v1.GiveUpDamagedResponse
-	14, // 45: millpond.v1.AdminService.CompactTopic:output_type -> millpond.v1.CompactTopicResponse
-	1,  // 46: millpond.v1.AdminService.ReassignPartitions:output_type -> millpond.v1.TopicResponse
-	19, // 47: millpond.v1.AdminService.ElectLeaders:output_type -> millpond.v1.ElectLeadersResponse
-	22, // 48: millpond.v1.AdminService.DrainBroker:output_type -> millpond.v1.DrainBrokerResponse
-	27, // 49: millpond.v1.AdminService.SetLeaving:output_type -> millpond.v1.BrokersResponse
-	24, // 50: millpond.v1.AdminService.Balance:output_type -> millpond.v1.BalanceResponse
-	27, // 51: millpond.v1.AdminService.ForgetBroker:output_type -> millpond.v1.BrokersResponse
-	30, // 52: millpond.v1.AdminService.AddVoter:output_type -> millpond.v1.VotersResponse
-	30, // 53: millpond.v1.AdminService.RemoveVoter:output_type -> millpond.v1.VotersResponse
-	32, // 54: millpond.v1.AdminService.ListQueues:output_type -> millpond.v1.ListQueuesResponse
-	36, // 55: millpond.v1.AdminService.AlterQueue:output_type -> millpond.v1.QueueResponse
-	39, // 56: millpond.v1.AdminService.DeleteQueue:output_type -> millpond.v1.QueuesChanged
-	39, // 57: millpond.v1.AdminService.SetQueueDefaults:output_type -> millpond.v1.QueuesChanged
-	39, // [39:58] is the sub-list for method output_type
-	20, // [20:39] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	42, // 0: millpond.v1.CreateTopicRequest.config:type_name -> millpond.v1.CreateTopicRequest.ConfigEntry
+	0,  // 1: millpond.v1.CheckTopicRequest.declared:type_name -> millpond.v1.CreateTopicRequest
+	50, // 2: millpond.v1.TopicResponse.topic:type_name -> millpond.v1.Topic
+	43, // 3: millpond.v1.AlterTopicRequest.set:type_name -> millpond.v1.AlterTopicRequest.SetEntry
+	9,  // 4: millpond.v1.ListTopicSettingsResponse.settings:type_name -> millpond.v1.TopicSetting
+	11, // 5: millpond.v1.TrimTopicRequest.partitions:type_name -> millpond.v1.TrimPartition
+	44, // 6: millpond.v1.TrimTopicResponse.log_starts:type_name -> millpond.v1.TrimTopicResponse.LogStartsEntry
+	45, // 7: millpond.v1.GiveUpDamagedResponse.lost:type_name -> millpond.v1.GiveUpDamagedResponse.LostEntry
+	46, // 8: millpond.v1.CompactTopicRequest.stable_ends:type_name -> millpond.v1.CompactTopicRequest.StableEndsEntry
+	17, // 9: millpond.v1.CompactTopicResponse.partitions:type_name -> millpond.v1.CompactedPartition
+	19, // 10: millpond.v1.ReassignPartitionsRequest.partitions:type_name -> millpond.v1.PartitionReplicas
+	22, // 11: millpond.v1.ElectLeadersResponse.elected:type_name -> millpond.v1.LedPartition
+	22, // 12: millpond.v1.DrainBrokerResponse.moved:type_name -> millpond.v1.LedPartition
+	22, // 13: millpond.v1.DrainBrokerResponse.remaining:type_name -> millpond.v1.LedPartition
+	35, // 14: millpond.v1.ListQueuesResponse.queues:type_name -> millpond.v1.Queue
+	36, // 15: millpond.v1.ListQueuesResponse.defaults:type_name -> millpond.v1.QueueDefaults
+	47, // 16: millpond.v1.Queue.settings:type_name -> millpond.v1.Queue.SettingsEntry
+	48, // 17: millpond.v1.QueueDefaults.settings:type_name -> millpond.v1.QueueDefaults.SettingsEntry
+	49, // 18: millpond.v1.AlterQueueRequest.set:type_name -> millpond.v1.AlterQueueRequest.SetEntry
+	35, // 19: millpond.v1.QueueResponse.queue:type_name -> millpond.v1.Queue
+	36, // 20: millpond.v1.SetQueueDefaultsRequest.defaults:type_name -> millpond.v1.QueueDefaults
+	0,  // 21: millpond.v1.AdminService.CreateTopic:input_type -> millpond.v1.CreateTopicRequest
+	1,  // 22: millpond.v1.AdminService.CheckTopic:input_type -> millpond.v1.CheckTopicRequest
+	4,  // 23: millpond.v1.AdminService.DeleteTopic:input_type -> millpond.v1.DeleteTopicRequest
+	6,  // 24: millpond.v1.AdminService.AlterTopic:input_type -> millpond.v1.AlterTopicRequest
+	7,  // 25: millpond.v1.AdminService.ListTopicSettings:input_type -> millpond.v1.ListTopicSettingsRequest
+	10, // 26: millpond.v1.AdminService.TrimTopic:input_type -> millpond.v1.TrimTopicRequest
+	13, // 27: millpond.v1.AdminService.GiveUpDamaged:input_type -> millpond.v1.GiveUpDamagedRequest
+	15, // 28: millpond.v1.AdminService.CompactTopic:input_type -> millpond.v1.CompactTopicRequest
+	18, // 29: millpond.v1.AdminService.ReassignPartitions:input_type -> millpond.v1.ReassignPartitionsRequest
+	20, // 30: millpond.v1.AdminService.ElectLeaders:input_type -> millpond.v1.ElectLeadersRequest
+	23, // 31: millpond.v1.AdminService.DrainBroker:input_type -> millpond.v1.DrainBrokerRequest
+	27, // 32: millpond.v1.AdminService.SetLeaving:input_type -> millpond.v1.SetLeavingRequest
+	25, // 33: millpond.v1.AdminService.Balance:input_type -> millpond.v1.BalanceRequest
+	28, // 34: millpond.v1.AdminService.ForgetBroker:input_type -> millpond.v1.ForgetBrokerRequest
+	30, // 35: millpond.v1.AdminService.AddVoter:input_type -> millpond.v1.AddVoterRequest
+	31, // 36: millpond.v1.AdminService.RemoveVoter:input_type -> millpond.v1.RemoveVoterRequest
+	33, // 37: millpond.v1.AdminService.ListQueues:input_type -> millpond.v1.ListQueuesRequest
+	37, // 38: millpond.v1.AdminService.AlterQueue:input_type -> millpond.v1.AlterQueueRequest
+	39, // 39: millpond.v1.AdminService.DeleteQueue:input_type -> millpond.v1.DeleteQueueRequest
+	40, // 40: millpond.v1.AdminService.SetQueueDefaults:input_type -> millpond.v1.SetQueueDefaultsRequest
+	3,  // 41: millpond.v1.AdminService.CreateTopic:output_type -> millpond.v1.TopicResponse
+	2,  // 42: millpond.v1.AdminService.CheckTopic:output_type -> millpond.v1.CheckTopicResponse
+	5,  // 43: millpond.v1.AdminService.DeleteTopic:output_type -> millpond.v1.DeleteTopicResponse
+	3,  // 44: millpond.v1.AdminService.AlterTopic:output_type -> millpond.v1.TopicResponse
+	8,  // 45: millpond.v1.AdminService.ListTopicSettings:output_type -> millpond.v1.ListTopicSettingsResponse
+	12, // 46: millpond.v1.AdminService.TrimTopic:output_type -> millpond.v1.TrimTopicResponse
+	14, // 47: millpond.v1.AdminService.GiveUpDamaged:output_type -> millpond.v1.GiveUpDamagedResponse
+	16, // 48: millpond.v1.AdminService.CompactTopic:output_type -> millpond.v1.CompactTopicResponse
+	3,  // 49: millpond.v1.AdminService.ReassignPartitions:output_type -> millpond.v1.TopicResponse
+	21, // 50: millpond.v1.AdminService.ElectLeaders:output_type -> millpond.v1.ElectLeadersResponse
+	24, // 51: millpond.v1.AdminService.DrainBroker:output_type -> millpond.v1.DrainBrokerResponse
+	29, // 52: millpond.v1.AdminService.SetLeaving:output_type -> millpond.v1.BrokersResponse
+	26, // 53: millpond.v1.AdminService.Balance:output_type -> millpond.v1.BalanceResponse
+	29, // 54: millpond.v1.AdminService.ForgetBroker:output_type -> millpond.v1.BrokersResponse
+	32, // 55: millpond.v1.AdminService.AddVoter:output_type -> millpond.v1.VotersResponse
+	32, // 56: millpond.v1.AdminService.RemoveVoter:output_type -> millpond.v1.VotersResponse
+	34, // 57: millpond.v1.AdminService.ListQueues:output_type -> millpond.v1.ListQueuesResponse
+	38, // 58: millpond.v1.AdminService.AlterQueue:output_type -> millpond.v1.QueueResponse
+	41, // 59: millpond.v1.AdminService.DeleteQueue:output_type -> millpond.v1.QueuesChanged
+	41, // 60: millpond.v1.AdminService.SetQueueDefaults:output_type -> millpond.v1.QueuesChanged
+	41, // [41:61] is the sub-list for method output_type
+	21, // [21:41] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_admin_proto_init() }
@@ -2588,15 +2699,15 @@ func file_millpond_v1_admin_proto_init() {
 	}
 	file_millpond_v1_metadata_proto_init()
 	file_millpond_v1_admin_proto_msgTypes[0].OneofWrappers = []any{}
-	file_millpond_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
-	file_millpond_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
+	file_millpond_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
+	file_millpond_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_admin_proto_rawDesc), len(file_millpond_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   48,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,6 +22,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	AdminService_CreateTopic_FullMethodName        = "/millpond.v1.AdminService/CreateTopic"
+	AdminService_CheckTopic_FullMethodName         = "/millpond.v1.AdminService/CheckTopic"
 	AdminService_DeleteTopic_FullMethodName        = "/millpond.v1.AdminService/DeleteTopic"
 	AdminService_AlterTopic_FullMethodName         = "/millpond.v1.AdminService/AlterTopic"
 	AdminService_ListTopicSettings_FullMethodName  = "/millpond.v1.AdminService/ListTopicSettings"
@@ -48,6 +49,9 @@ const (
 type AdminServiceClient interface {
 	// Returns once the topic accepts records.
 	CreateTopic(ctx context.Context, in *CreateTopicRequest, opts ...grpc.CallOption) (*TopicResponse, error)
+	// Compares a program's declaration with an existing topic, and changes nothing. Fails with INVALID_CONFIG if
+	// the topic has fewer partitions, or has never had one of the other values.
+	CheckTopic(ctx context.Context, in *CheckTopicRequest, opts ...grpc.CallOption) (*CheckTopicResponse, error)
 	DeleteTopic(ctx context.Context, in *DeleteTopicRequest, opts ...grpc.CallOption) (*DeleteTopicResponse, error)
 	AlterTopic(ctx context.Context, in *AlterTopicRequest, opts ...grpc.CallOption) (*TopicResponse, error)
 	// Describes the settings that topics can have at the cluster's feature level.
@@ -103,6 +107,16 @@ func (c *adminServiceClient) CreateTopic(ctx context.Context, in *CreateTopicReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TopicResponse)
 	err := c.cc.Invoke(ctx, AdminService_CreateTopic_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) CheckTopic(ctx context.Context, in *CheckTopicRequest, opts ...grpc.CallOption) (*CheckTopicResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckTopicResponse)
+	err := c.cc.Invoke(ctx, AdminService_CheckTopic_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -295,6 +309,9 @@ func (c *adminServiceClient) SetQueueDefaults(ctx context.Context, in *SetQueueD
 type AdminServiceServer interface {
 	// Returns once the topic accepts records.
 	CreateTopic(context.Context, *CreateTopicRequest) (*TopicResponse, error)
+	// Compares a program's declaration with an existing topic, and changes nothing. Fails with INVALID_CONFIG if
+	// the topic has fewer partitions, or has never had one of the other values.
+	CheckTopic(context.Context, *CheckTopicRequest) (*CheckTopicResponse, error)
 	DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error)
 	AlterTopic(context.Context, *AlterTopicRequest) (*TopicResponse, error)
 	// Describes the settings that topics can have at the cluster's feature level.
@@ -348,6 +365,9 @@ type UnimplementedAdminServiceServer struct{}
 
 func (UnimplementedAdminServiceServer) CreateTopic(context.Context, *CreateTopicRequest) (*TopicResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateTopic not implemented")
+}
+func (UnimplementedAdminServiceServer) CheckTopic(context.Context, *CheckTopicRequest) (*CheckTopicResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckTopic not implemented")
 }
 func (UnimplementedAdminServiceServer) DeleteTopic(context.Context, *DeleteTopicRequest) (*DeleteTopicResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteTopic not implemented")
@@ -438,6 +458,24 @@ func _AdminService_CreateTopic_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).CreateTopic(ctx, req.(*CreateTopicRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_CheckTopic_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckTopicRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).CheckTopic(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_CheckTopic_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).CheckTopic(ctx, req.(*CheckTopicRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -776,6 +814,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateTopic",
 			Handler:    _AdminService_CreateTopic_Handler,
+		},
+		{
+			MethodName: "CheckTopic",
+			Handler:    _AdminService_CheckTopic_Handler,
 		},
 		{
 			MethodName: "DeleteTopic",

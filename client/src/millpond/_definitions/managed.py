@@ -11,7 +11,7 @@ from typing import Final
 
 from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.wire.companions import BUILT_IN_TOPICS
-from millpond.wire.origins import ORIGIN_NOTE
+from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
 from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
 
@@ -20,7 +20,8 @@ _OF_CELERY: Final = re.compile(r"(.+?)\.(queue-.*|exchange-.*|bindings|results)"
 
 def is_managed_setting(key: str) -> bool:
     """Whether brokers, their tools or the Kafka gateway set this setting of topics."""
-    return key in ("has_grown", "restoring", "catch_up_rate") or key.startswith(("note.kafka.", ORIGIN_NOTE))
+    is_state = key in ("has_grown", "restoring", "catch_up_rate", EARLIER_NOTE)
+    return is_state or key.startswith(("note.kafka.", ORIGIN_NOTE))
 
 
 def within_tenant(name: str) -> str:

@@ -22,10 +22,11 @@ Send = Callable[[Client], Awaitable[object]]
 
 @dataclass(frozen=True, kw_only=True)
 class Allowed:
-    """What a plan may do beyond creating and changing: the flags `--prune` and `--delete`."""
+    """What a plan may do beyond creating and changing: the flags of `millpond apply`."""
 
     prune: bool = False
     delete: bool = False
+    reorder_keys: bool = False
 
 
 class Change(NamedTuple):

@@ -61,7 +61,14 @@ def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
             )
             detail = f"partitions: {len(there.partitions)} -> {partitions} (keys move to other partitions)"
             change = Change("change", "topic", name, (detail,))
-            plan.add(place, [change], tried, lambda it: it.admin.alter_topic(name, partitions=partitions))
+            plan.add(
+                place,
+                [change],
+                tried,
+                lambda it: it.admin.alter_topic(
+                    name, partitions=partitions, reorder_keys=plan.allowed.reorder_keys
+                ),
+            )
 
 
 def _create(plan: Plan, name: str, topic: Topic, numbers: Mapping[str, int]) -> None:

@@ -66,6 +66,7 @@ from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
+_PARTITIONS_DEFAULT: Final = 3
 OFFSETS_WAIT_SECONDS: Final = 5.0
 """How long `describe_topic` waits for the log ends of a partition whose leader does not answer. After that it
 leaves them out.
@@ -257,11 +258,11 @@ class Admin(
         self,
         name: str,
         *,
-        partitions: int = 3,
+        partitions: int | None = None,
         replicas: int | None = None,
         min_insync: int | None = None,
         config: Mapping[str, Any] | None = None,
-        exist_ok: bool = False,
+        exist_ok: bool | Literal["unchecked"] = False,
         timeout: Duration | None = None,
     ) -> TopicDescription:
         """Create a topic.
@@ -271,15 +272,16 @@ class Admin(
         Args:
             name: The topic name: 1 to 249 of the characters `a-z A-Z 0-9 . _ -`. The prefix `__` is reserved
                 for internal topics.
-            partitions: The number of partitions. You can add partitions later, unless the topic is compacted,
-                but never remove them.
+            partitions: The number of partitions. None means 3. You can never remove partitions, and adding
+                some later gives up the order of keys.
             replicas: The replication factor. None means the number of brokers, up to 3.
             min_insync: The minimum number of in-sync replicas that a partition needs to accept writes. None
                 means a majority of the replicas.
             config: Topic settings by name, such as `retention_ms`. A value of None means no limit.
                 `Admin.topic_settings` lists the available settings.
-            exist_ok: If the topic exists, describe it and leave it unchanged. This works even for a client
-                that has no permission to create it.
+            exist_ok: Accept an existing topic that has at least `partitions`, and has or once had every other
+                value that you pass. The topic is never changed. `"unchecked"` accepts any existing topic.
+                Both work even for a client that has no permission to create it.
             timeout: Seconds to wait. None uses the client's timeout.
 
         Returns:
@@ -289,7 +291,8 @@ class Admin(
             TopicExists: The topic already exists, and `exist_ok` is false.
             InvalidTopicName: The name is invalid or reserved.
             NotEnoughBrokers: There are fewer brokers than replicas.
-            InvalidConfig: A number or setting is invalid. The error names its key.
+            InvalidConfig: A number or setting is invalid, or the existing topic has never had that value. The
+                error names its key.
 
         Example:
             ```python
@@ -307,16 +310,12 @@ class Admin(
             if number is not None and not 0 <= number < 1 << 31:
                 raise InvalidConfig(key=key, reason=f"must be from 0 to {(1 << 31) - 1}, not {number}")
         deadline = self._connection.deadline(timeout)
+        settings = _config_as_strings(config)
+        declared: dict[str, Any] = {"replicas": replicas, "min_insync": min_insync, "config": settings}
         try:
-            topic = await calls.create_topic(
-                self._connection,
-                name,
-                deadline,
-                partitions=partitions,
-                replicas=replicas,
-                min_insync=min_insync,
-                config=_config_as_strings(config),
-            )
+            count = _PARTITIONS_DEFAULT if partitions is None else partitions
+            created = await calls.create_topic(self._connection, name, deadline, partitions=count, **declared)
+            topic = _topic_description(created)
         except (TopicExists, Forbidden) as error:
             if not exist_ok:
                 raise
@@ -326,8 +325,11 @@ class Admin(
                 if isinstance(error, TopicExists):  # it was deleted meanwhile
                     raise
                 raise error from None
-            return await self._describe(name, deadline)
-        return _topic_description(topic)
+            topic = await self._describe(name, deadline)
+        # A topic that seems new is compared too: after a lost response, it may be another client's.
+        if exist_ok and exist_ok != "unchecked" and (partitions or any(declared.values())):
+            await calls.check_topic(self._connection, name, deadline, partitions=partitions, **declared)
+        return topic
 
     async def delete_topic(self, name: str, *, timeout: Duration | None = None) -> None:
         """Delete a topic and all its records.
@@ -405,15 +407,13 @@ class Admin(
         config: Mapping[str, Any] | None = None,
         unset: Iterable[str] = (),
         min_insync: int | None = None,
+        reorder_keys: bool = False,
         timeout: Duration | None = None,
     ) -> TopicDescription:
         """Add partitions to a topic or change its settings.
 
         The change also applies to the topic's companion topics, such as its priority topics. It is in effect
         on every running broker when the call returns. To change the replication factor, use `set_replicas`.
-
-        Adding partitions maps many keys to a different partition. Records are ordered only within a
-        partition, so a key's new records may be read before its old ones.
 
         Args:
             name: The name of an existing topic.
@@ -422,6 +422,8 @@ class Admin(
             unset: The names of the settings to reset to their defaults.
             min_insync: The minimum number of in-sync replicas that a partition needs to accept writes. None
                 leaves it unchanged.
+            reorder_keys: Add partitions even if the topic has keyed records. Many keys then map to a
+                different partition, so a key's new records may be read before its old ones.
             timeout: Seconds to wait. None uses the client's timeout.
 
         Returns:
@@ -431,7 +433,8 @@ class Admin(
             UnknownTopic: The topic does not exist.
             InvalidConfig: A setting is invalid.
             InvalidRequest: `partitions` is lower than the current number, or it is higher and the topic is
-                compacted or has an ordered queue with unsettled messages.
+                compacted, has keyed records without `reorder_keys`, or has an ordered queue with unsettled
+                messages.
             TypeError: `unset` is a string instead of a list of names.
         """
         if isinstance(unset, str):
@@ -448,6 +451,7 @@ class Admin(
             config=_config_as_strings(config),
             unset=tuple(unset),
             min_insync=min_insync,
+            reorder_keys=reorder_keys,
         )
         return _topic_description(topic)
 

@@ -12,6 +12,7 @@ from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
 from millpond._transport.connection import Connection
 from millpond.wire.feature_levels import ROLES_LEVEL
+from millpond.wire.origins import EARLIER_NOTE
 
 
 async def create_topic(
@@ -21,7 +22,7 @@ async def create_topic(
     companion it is, which has to exist. Returns notes on what differs.
     """
     name = request["name"]
-    config = dict(request.get("config", {}))
+    config = config_for(connection.view, request)
     if shared_throttle(config):  # it belongs to a rebalance of the source
         del config["catch_up_rate"]
     replicas, min_insync = replication_for(connection.view, request)
@@ -59,6 +60,17 @@ async def create_topic(
         min_insync=None,
     )
     return notes
+
+
+def config_for(view: ClusterView, request: Mapping[str, Any]) -> dict[str, str]:
+    """Return the settings for a copy of a topic. A copy with fewer replicas remembers the replication of its
+    source, so that the programs which declare it still start (rule 81).
+    """
+    config = dict(request.get("config", {}))
+    if replication_for(view, request) != (request["replicas"], request["min_insync"]):
+        words = [f"{key}={request[key]}" for key in ("replicas", "min_insync")]
+        config[EARLIER_NOTE] = " ".join(dict.fromkeys([*config.get(EARLIER_NOTE, "").split(), *words]))
+    return config
 
 
 def replication_for(view: ClusterView, request: Mapping[str, Any]) -> tuple[int, int]:

@@ -36,7 +36,7 @@ T = TypeVar("T")
 KINDS: Final = frozenset({"direct", "topic", "fanout"})
 DEFAULT: Final = ""
 """The exchange to which every queue is bound by its name."""
-TOPIC_CONFIG: Final = {"retention_ms": 3_600_000, "segment_ms": 600_000}
+TOPIC_CONFIG: Final = {"retention_ms": 3_600_000}
 """A short retention, since messages for temporary queues are of use only to those who are listening."""
 REPLY_BYTES_MAX: Final = 4_000_000
 """The largest record of an exchange's topic. One reply can list all tasks of a worker, or all revoked tasks.
@@ -168,7 +168,7 @@ def _with_topic(session: CelerySession, exchange: str, call: Callable[[str], T])
     try:
         return call(topic)
     except UnknownTopic:
-        create = partial(session.client.admin.create_topic, topic, partitions=1, exist_ok=True)
+        create = partial(session.client.admin.create_topic, topic, partitions=1, exist_ok="unchecked")
         try:
             create(config={**TOPIC_CONFIG, "record_bytes_max": REPLY_BYTES_MAX})
         except InvalidConfig:  # the brokers take only smaller batches

@@ -85,7 +85,7 @@ def _create(session: CelerySession, queue: str) -> None:
     admin = session.client.admin
     topic = session.address.queue_topic(queue)
     # One partition keeps tasks in their order, and carries far more of them than Celery can run.
-    admin.create_topic(topic, partitions=1, exist_ok=True)
+    admin.create_topic(topic, partitions=1, exist_ok="unchecked")
     with suppress(Forbidden):  # then the first worker creates the queue, with the cluster's defaults
         admin.alter_queue(topic, session.address.namespace, retries=RETRIES)
 

@@ -102,7 +102,7 @@ class CelerySession:
                 f"{self.address.namespace}.{name}",
                 partitions=TABLE_PARTITIONS[name],
                 config={"cleanup_policy": "compact", "key_index": "true"},
-                exist_ok=True,
+                exist_ok="unchecked",
             )
             return call(self._tables[name])
 

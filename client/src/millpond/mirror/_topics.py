@@ -17,7 +17,7 @@ from millpond._transport.backup import restoring
 from millpond._transport.backup.calls import Stored, read_metadata
 from millpond._transport.backup.restoring import Bounds
 from millpond._transport.connection import Connection
-from millpond.backup._installing import create_topic, replication_for
+from millpond.backup._installing import config_for, create_topic, replication_for
 from millpond.mirror._staging import Staging, now_ms
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, UnknownTopic
@@ -178,10 +178,11 @@ class Topics:
         """Give a topic the partitions and the settings of a request. Returns whether it has changed."""
         connection = self._connection
         present = await self._request_of(name)
-        config = {key: text for key, text in request.get("config", {}).items() if key not in OWN_SETTINGS}
+        wanted = config_for(connection.view, request)
+        config = {key: text for key, text in wanted.items() if key not in OWN_SETTINGS}
 
         async def alter(config: Mapping[str, str], unset: list[str], **others: Any) -> None:
-            options = {"partitions": None, "min_insync": None} | others
+            options: dict[str, Any] = {"partitions": None, "min_insync": None} | others
             await admin.alter_topic(
                 connection, name, connection.deadline(None), config=config, unset=unset, **options
             )

@@ -50,15 +50,16 @@ class Admin:
     Args:
         name: The topic name: 1 to 249 of the characters `a-z A-Z 0-9 . _ -`. The prefix `__` is reserved
             for internal topics.
-        partitions: The number of partitions. You can add partitions later, unless the topic is compacted,
-            but never remove them.
+        partitions: The number of partitions. None means 3. You can never remove partitions, and adding
+            some later gives up the order of keys.
         replicas: The replication factor. None means the number of brokers, up to 3.
         min_insync: The minimum number of in-sync replicas that a partition needs to accept writes. None
             means a majority of the replicas.
         config: Topic settings by name, such as `retention_ms`. A value of None means no limit.
             `Admin.topic_settings` lists the available settings.
-        exist_ok: If the topic exists, describe it and leave it unchanged. This works even for a client
-            that has no permission to create it.
+        exist_ok: Accept an existing topic that has at least `partitions`, and has or once had every other
+            value that you pass. The topic is never changed. `"unchecked"` accepts any existing topic.
+            Both work even for a client that has no permission to create it.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Returns:
@@ -68,7 +69,8 @@ class Admin:
         TopicExists: The topic already exists, and `exist_ok` is false.
         InvalidTopicName: The name is invalid or reserved.
         NotEnoughBrokers: There are fewer brokers than replicas.
-        InvalidConfig: A number or setting is invalid. The error names its key.
+        InvalidConfig: A number or setting is invalid, or the existing topic has never had that value. The
+            error names its key.
 
     Example:
         ```python
@@ -140,9 +142,6 @@ class Admin:
     The change also applies to the topic's companion topics, such as its priority topics. It is in effect
     on every running broker when the call returns. To change the replication factor, use `set_replicas`.
 
-    Adding partitions maps many keys to a different partition. Records are ordered only within a
-    partition, so a key's new records may be read before its old ones.
-
     Args:
         name: The name of an existing topic.
         partitions: The new total number of partitions. None leaves it unchanged.
@@ -150,6 +149,8 @@ class Admin:
         unset: The names of the settings to reset to their defaults.
         min_insync: The minimum number of in-sync replicas that a partition needs to accept writes. None
             leaves it unchanged.
+        reorder_keys: Add partitions even if the topic has keyed records. Many keys then map to a
+            different partition, so a key's new records may be read before its old ones.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Returns:
@@ -159,7 +160,8 @@ class Admin:
         UnknownTopic: The topic does not exist.
         InvalidConfig: A setting is invalid.
         InvalidRequest: `partitions` is lower than the current number, or it is higher and the topic is
-            compacted or has an ordered queue with unsettled messages.
+            compacted, has keyed records without `reorder_keys`, or has an ordered queue with unsettled
+            messages.
         TypeError: `unset` is a string instead of a list of names.
     """
     give_up_damaged = _as_blocking(asyncio_admin.Admin.give_up_damaged)

@@ -30,6 +30,18 @@ class CreateTopicRequest(_message.Message):
     companion_of: str
     def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., companion_of: _Optional[str] = ...) -> None: ...
 
+class CheckTopicRequest(_message.Message):
+    __slots__ = ("declared", "version")
+    DECLARED_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    declared: CreateTopicRequest
+    version: int
+    def __init__(self, declared: _Optional[_Union[CreateTopicRequest, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
+
+class CheckTopicResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class TopicResponse(_message.Message):
     __slots__ = ("topic", "version")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
@@ -51,7 +63,7 @@ class DeleteTopicResponse(_message.Message):
     def __init__(self, version: _Optional[int] = ...) -> None: ...
 
 class AlterTopicRequest(_message.Message):
-    __slots__ = ("name", "partitions", "set", "unset", "min_insync", "replicas")
+    __slots__ = ("name", "partitions", "set", "unset", "min_insync", "replicas", "reorder_keys")
     class SetEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -65,13 +77,15 @@ class AlterTopicRequest(_message.Message):
     UNSET_FIELD_NUMBER: _ClassVar[int]
     MIN_INSYNC_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    REORDER_KEYS_FIELD_NUMBER: _ClassVar[int]
     name: str
     partitions: int
     set: _containers.ScalarMap[str, str]
     unset: _containers.RepeatedScalarFieldContainer[str]
     min_insync: int
     replicas: int
-    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ..., set: _Optional[_Mapping[str, str]] = ..., unset: _Optional[_Iterable[str]] = ..., min_insync: _Optional[int] = ..., replicas: _Optional[int] = ...) -> None: ...
+    reorder_keys: bool
+    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[int] = ..., set: _Optional[_Mapping[str, str]] = ..., unset: _Optional[_Iterable[str]] = ..., min_insync: _Optional[int] = ..., replicas: _Optional[int] = ..., reorder_keys: bool = ...) -> None: ...
 
 class ListTopicSettingsRequest(_message.Message):
     __slots__ = ()

@@ -43,12 +43,14 @@ class StoredMetadata(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[StoredTopic, _Mapping]]] = ..., queues: _Optional[_Iterable[_Union[_admin_pb2.AlterQueueRequest, _Mapping]]] = ..., queue_defaults: _Optional[_Iterable[_Union[_admin_pb2.QueueDefaults, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[_access_pb2.SetUserRequest, _Mapping]]] = ..., rules: _Optional[_Iterable[_Union[_rights_pb2.AccessRule, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[_rights_pb2.ChangeMembersRequest, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_rights_pb2.ChangeQuotaRequest, _Mapping]]] = ..., has_withdrawals: bool = ..., issuers: _Optional[_Iterable[_Union[_access_pb2.IssuerSettings, _Mapping]]] = ...) -> None: ...
 
 class StoredTopic(_message.Message):
-    __slots__ = ("topic_id", "request")
+    __slots__ = ("topic_id", "request", "earlier_settings")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     request: _admin_pb2.CreateTopicRequest
-    def __init__(self, topic_id: _Optional[bytes] = ..., request: _Optional[_Union[_admin_pb2.CreateTopicRequest, _Mapping]] = ...) -> None: ...
+    earlier_settings: str
+    def __init__(self, topic_id: _Optional[bytes] = ..., request: _Optional[_Union[_admin_pb2.CreateTopicRequest, _Mapping]] = ..., earlier_settings: _Optional[str] = ...) -> None: ...
 
 class StoredToken(_message.Message):
     __slots__ = ("request", "expires_ms")

@@ -210,3 +210,7 @@ SHARED_THROTTLE_LEVEL: Final = 26
 
 TRIMS_LEVEL: Final = 27
 """The metadata remember how far an operator has trimmed each partition (rule G11)."""
+DECLARATIONS_LEVEL: Final = 27
+"""A topic remembers the values that its settings have had (rule 81)."""
+KEY_SEARCH_LEVEL: Final = 27
+"""Leaders tell other brokers whether a partition has keyed records (rule 82)."""

@@ -17,6 +17,8 @@ from itertools import count, takewhile
 from typing import Any, Final, NamedTuple
 
 ORIGIN_NOTE: Final = "note.origin."
+EARLIER_NOTE: Final = "note.earlier"
+"""The note in which brokers keep a topic's earlier settings (rule 81). The limits of notes do not apply."""
 NOTES_MAX: Final = 64
 """The most notes that brokers allow a topic."""
 NOTE_LENGTH_MAX: Final = 256
@@ -116,7 +118,7 @@ def _without_lineage(config: Mapping[str, str]) -> dict[str, str]:
 
 def _notes_of(lineage: Lineage, config: Mapping[str, str]) -> dict[str, str]:
     """Encode a lineage with as many of its latest origins as fit beside the other notes in `config`."""
-    other_notes = sum(key.startswith("note.") for key in _without_lineage(config))
+    other_notes = sum(key.startswith("note.") for key in _without_lineage(config).keys() - {EARLIER_NOTE})
     room = min(ORIGIN_NOTES_MAX, NOTES_MAX - other_notes) * NOTE_LENGTH_MAX
     for kept in range(min(len(lineage.origins), ORIGINS_MAX), 0, -1):
         text = json.dumps(lineage._replace(origins=lineage.origins[:kept])._asdict(), separators=(",", ":"))

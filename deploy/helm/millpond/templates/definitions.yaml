@@ -19,7 +19,7 @@ its own, so that definitions.file keeps its text and its line numbers.
 {{- end }}
 {{- /* The timeout is long, since new brokers may still wait for their volumes. */}}
 {{- $args := list "apply" "/run/millpond/definitions/cluster.yaml" "--timeout=240" }}
-{{- range $key, $flag := dict "prune" "--prune" "delete" "--delete" "lowerRetention" "--lower-retention" }}
+{{- range $key, $flag := dict "prune" "--prune" "delete" "--delete" "lowerRetention" "--lower-retention" "reorderKeys" "--reorder-keys" }}
 {{- if get $its $key }}
 {{- $args = append $args $flag }}
 {{- end }}

@@ -13,7 +13,7 @@ from typing import Final
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id, no_priorities_if_compacted
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.feature_levels import OWNERS_LEVEL
-from millpond.wire.origins import ORIGIN_NOTE
+from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
@@ -72,8 +72,8 @@ def new_companion(
 
 
 def _is_inherited(key: str, own_settings: Container[str]) -> bool:
-    """Whether a companion takes this setting from its owner. Each topic has its own origin (rule M6)."""
-    return key not in own_settings and not key.startswith(ORIGIN_NOTE)
+    """Whether a companion takes this setting from its owner. Each has its own past (rules M6 and 81)."""
+    return key not in own_settings and not key.startswith((ORIGIN_NOTE, EARLIER_NOTE))
 
 
 def owned_by(image: MetadataImage, command: CreateTopic, owner_id: bytes) -> CreateTopic:

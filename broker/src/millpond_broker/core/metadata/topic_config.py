@@ -20,6 +20,7 @@ from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.feature_levels import (
     COMPACTION_GUARDS_LEVEL,
+    DECLARATIONS_LEVEL,
     FEATURE_LEVEL,
     IDEMPOTENCY_LEVEL,
     KEY_HASH_LEVEL,
@@ -29,7 +30,7 @@ from millpond.wire.feature_levels import (
     SCHEMAS_LEVEL,
     TOPIC_SETTINGS_LEVEL,
 )
-from millpond.wire.origins import NOTE_LENGTH_MAX, NOTES_MAX
+from millpond.wire.origins import EARLIER_NOTE, NOTE_LENGTH_MAX, NOTES_MAX
 from millpond.wire.partitioner import KEY_HASHES
 
 _DAY_MS: Final = 24 * 3600 * 1000
@@ -66,15 +67,15 @@ class TopicConfig:
     records may be lost in a power failure."""
     retention_ms: int | None = _integer_field(7 * _DAY_MS, 1, 2**62, unlimited=True)
     """How long records are kept, measured from their timestamp or write time, whichever is later. Only whole
-    segments are deleted."""
+    segments are deleted, so a record may stay a quarter longer."""
     retention_bytes: int | None = _integer_field(None, 0, 2**62, unlimited=True)
     """The amount of data to retain per partition. The oldest segment is deleted if the remaining segments
     still hold at least this much."""
     segment_bytes: int = _integer_field(64 << 20, 1 << 12, 1 << 30)
     """The size at which the log rolls over to a new segment file. Retention deletes whole segments."""
     segment_ms: int | None = _integer_field(7 * _DAY_MS, 1, 2**62, unlimited=True)
-    """The span of record timestamps after which a new segment is rolled, so that `retention_ms` can delete
-    old ones."""
+    """The span of record timestamps after which a new segment is rolled. One is also rolled after a quarter
+    of `retention_ms`."""
     record_bytes_max: int = _integer_field(1 << 20, 1, BODY_BYTES_MAX // 2)
     """The maximum combined size of a record's key, value and headers. Every consumer needs enough memory for
     a record this large."""
@@ -166,6 +167,8 @@ class TopicConfig:
         a key does not exist at this level. No setting is silently ignored.
         """
         notes: list[str] = []
+        if level >= DECLARATIONS_LEVEL:
+            settings = {key: value for key, value in settings.items() if key != EARLIER_NOTE}
         if level >= KEY_HASH_LEVEL:
             notes = _checked_notes(settings)
         values: dict[str, Any] = {

@@ -24,9 +24,11 @@ from millpond.wire.feature_levels import (
     COMPACTION_GUARDS_LEVEL,
     COMPARISON_LEVEL,
     DEBEZIUM_LEVEL,
+    DECLARATIONS_LEVEL,
     REPLICATION_LEVEL,
 )
 from millpond.wire.names import check_topic_name
+from millpond.wire.origins import EARLIER_NOTE
 from millpond_broker.core.metadata.commands import (
     ID_BYTES,
     AddPartitions,
@@ -39,6 +41,7 @@ from millpond_broker.core.metadata.commands import (
     RecordTrim,
     SetTopicConfig,
 )
+from millpond_broker.core.metadata.earlier_values import with_earlier_values
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
 from millpond_broker.core.metadata.queues import check_no_queue
@@ -151,8 +154,8 @@ def set_topic_config(
     config = TopicConfig.parse(dict(config_set), level=image.feature_level)
     changes_key_hash = config.key_hash != topic.config.key_hash
     moves_keys = changes_key_hash and len(topic.partitions) > 1
-    names_has_grown = "has_grown" in (*dict(command.set), *command.unset)
-    if moves_keys and not names_has_grown:
+    named = (*dict(command.set), *command.unset)
+    if moves_keys and "has_grown" not in named:
         config_set = _merge_settings(image, config_set, (("has_grown", "true"),), ())
         config = replace(config, has_grown="true")
     if config.flush != topic.config.flush:
@@ -175,6 +178,9 @@ def set_topic_config(
         changed = replace(changed, min_insync=command.min_insync)
         if image.feature_level < COMPARISON_LEVEL:
             changed = replace(changed, partitions=tuple(map(with_cleared_elr, topic.partitions)))
+    # A standby or a restore sets the earlier values to those of its source.
+    if image.feature_level >= DECLARATIONS_LEVEL and EARLIER_NOTE not in named:
+        changed = with_earlier_values(topic, changed)
     return with_topics(image, [changed]), Applied()
 
 

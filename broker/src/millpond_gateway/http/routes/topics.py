@@ -17,10 +17,12 @@ Setting = str | int | float | bool | None
 
 
 class NewTopic(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """A topic to create. With `exist_ok` one that exists is described, and left as it is."""
+    """A topic to create. `partitions` defaults to 3. With `exist_ok`, an existing topic is described and left
+    unchanged, provided that it has at least `partitions`, and has or once had every other given value.
+    """
 
     name: TopicName
-    partitions: Partition = 3
+    partitions: Partition | None = None
     replicas: Partition | None = None
     min_insync: Partition | None = None
     config: dict[str, Setting] = {}
@@ -28,11 +30,14 @@ class NewTopic(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class TopicChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """More partitions, other settings, and settings that return to their defaults."""
+    """More partitions, other settings, and settings that return to their defaults. A topic with keyed records
+    gets more partitions only with `reorder_keys`, which gives up the order of each key.
+    """
 
     partitions: Partition | None = None
     config: dict[str, Setting] = {}
     unset: list[str] = []
+    reorder_keys: bool = False
 
 
 class Topics(msgspec.Struct, kw_only=True):
@@ -83,7 +88,11 @@ async def alter_topic(gateway: Gateway, call: HttpCall) -> TopicDescription:
     """Add partitions or change settings."""
     change: TopicChange = call.body
     return await (await gateway.cluster.client()).admin.alter_topic(
-        call.path.topic, partitions=change.partitions, config=change.config, unset=change.unset
+        call.path.topic,
+        partitions=change.partitions,
+        config=change.config,
+        unset=change.unset,
+        reorder_keys=change.reorder_keys,
     )
 
 

@@ -112,6 +112,8 @@ class Generations:
                 if self._table is not None:
                     with suppress(MillpondError):
                         await self._table.close(0)
-                await client.admin.create_topic(GENERATIONS, partitions=1, config=CONFIG, exist_ok=True)
+                await client.admin.create_topic(
+                    GENERATIONS, partitions=1, config=CONFIG, exist_ok="unchecked"
+                )
                 self._table = await client.table(GENERATIONS, need="control")
                 self._client = client

@@ -191,7 +191,7 @@ async def _find_or_create_topic(
     if await call.gateway.part(RefusedTopics).is_refused(view.full_name(name)):
         raise UnknownTopic(topic=name)
     config = new_topic({}, 1, view.feature_level).config
-    await client.admin.create_topic(name, config=config, exist_ok=True, timeout=FIND_SECONDS)
+    await client.admin.create_topic(name, config=config, exist_ok="unchecked", timeout=FIND_SECONDS)
     _log.info("topic %s was created because a Kafka client asked for it", name)
     return await find_topic(client, name, FIND_SECONDS)
 

@@ -55,7 +55,7 @@ async def _write(call: KafkaCall, key: str, fields: dict[str, TransactionName]) 
         client = await cluster.client()
         if TOPIC not in view_of(client).topics:
             await client.admin.create_topic(
-                TOPIC, partitions=1, config=CONFIG, exist_ok=True, timeout=WRITE_SECONDS
+                TOPIC, partitions=1, config=CONFIG, exist_ok="unchecked", timeout=WRITE_SECONDS
             )
         value = json.dumps({"at": time.time(), **fields}).encode()
         async with client.producer(delivery_timeout=WRITE_SECONDS, need="follow-ups") as producer:

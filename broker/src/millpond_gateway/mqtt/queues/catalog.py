@@ -123,7 +123,7 @@ class Catalog:
                 if has_made:
                     raise
                 config = {"cleanup_policy": "compact"}
-                await client.admin.create_topic(TOPIC, partitions=1, config=config, exist_ok=True)
+                await client.admin.create_topic(TOPIC, partitions=1, config=config, exist_ok="unchecked")
         raise AssertionError("the second attempt has an end of its own")
 
     async def close(self) -> None:

@@ -81,7 +81,9 @@ class QueueAdmin:
     async def _create_topic(self, topic: str, settings: Settings) -> None:
         admin = (await self._cluster.client()).admin
         config = settings.topic_config()
-        made = await admin.create_topic(topic, partitions=settings.partitions, config=config, exist_ok=True)
+        made = await admin.create_topic(
+            topic, partitions=settings.partitions, config=config, exist_ok="unchecked"
+        )
         if len(made.partitions) < settings.partitions:  # another client has just created it
             await admin.alter_topic(topic, partitions=settings.partitions, config=config)
 

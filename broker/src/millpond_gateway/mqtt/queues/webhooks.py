@@ -50,7 +50,9 @@ class Webhooks:
         if await self.read(topic) == webhook:
             return
         admin = (await self._cluster.client()).admin
-        await admin.create_topic(TOPIC, partitions=1, config={"cleanup_policy": "compact"}, exist_ok=True)
+        await admin.create_topic(
+            TOPIC, partitions=1, config={"cleanup_policy": "compact"}, exist_ok="unchecked"
+        )
         async with await self._open_table() as table:
             if webhook == NO_WEBHOOK:
                 await table.delete(topic)

@@ -10,7 +10,8 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.retry import Deadline
@@ -20,7 +21,14 @@ from millpond._transport.connection import ATTEMPT_SECONDS, Connection
 from millpond._transport.convert import broker_of, topic_of
 from millpond._transport.retry import Answers, Retry
 from millpond.v1 import admin_pb2, metadata_pb2
-from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader, TopicExists, UnknownTopic
+from millpond.wire.errors import (
+    InvalidRequest,
+    MillpondError,
+    NotLeader,
+    TopicExists,
+    UnknownTopic,
+    UnsupportedFormat,
+)
 from millpond.wire.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
@@ -59,12 +67,21 @@ async def create_topic(
         if not unanswered:
             raise
         # Most likely this call created the topic, and its answer was lost with the connection. A topic of
-        # another client with the same name and number of partitions serves as well, as with `exist_ok`.
+        # another client with the same name and number of partitions serves as well.
         topic = await connection.topic(name, deadline)
         if len(topic.partitions) != partitions:
             raise
         return topic
     return await _topic_once_in_view(connection, response, deadline)
+
+
+async def check_topic(connection: Connection, name: str, deadline: Deadline, **declared: Any) -> None:
+    """Raise InvalidConfig unless the topic meets a declaration (rule 81): the options of `create_topic`."""
+    request = admin_pb2.CheckTopicRequest(
+        declared=admin_pb2.CreateTopicRequest(name=name, **declared), version=connection.view.version
+    )
+    with suppress(UnsupportedFormat):  # during an upgrade, a broker may be too old to compare
+        await connection.call_any(ADMIN, "CheckTopic", request, deadline)
 
 
 async def create_companion(
@@ -107,6 +124,7 @@ async def alter_topic(
     unset: Iterable[str],
     min_insync: int | None,
     replicas: int | None = None,
+    reorder_keys: bool = False,
 ) -> TopicView:
     """Change a topic. The change holds at every leader when this returns."""
     request = admin_pb2.AlterTopicRequest(
@@ -116,6 +134,7 @@ async def alter_topic(
         unset=unset,
         min_insync=min_insync,
         replicas=replicas,
+        reorder_keys=reorder_keys,
     )
     response = await connection.call_any(ADMIN, "AlterTopic", request, deadline)
     await wait_for_all_leaders(connection, response.version, deadline)

@@ -23,6 +23,7 @@ from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import backup_pb2 as pb
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import Forbidden, UnknownGroup, UnknownTopic, UnsupportedFormat
+from millpond.wire.origins import EARLIER_NOTE
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -89,6 +90,9 @@ async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
     except UnsupportedFormat:
         raise UnsupportedFormat(what="these brokers are too old for backups; upgrade them first") from None
     await connection.newer_than(found.version - 1, deadline)
+    for each in found.topics:
+        if each.earlier_settings:
+            each.request.config[EARLIER_NOTE] = each.earlier_settings
     topics = {
         each.request.name: StoredTopic(
             each.topic_id, MessageToDict(each.request, preserving_proto_field_name=True)

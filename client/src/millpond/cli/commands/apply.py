@@ -42,9 +42,17 @@ KEPT_SHOWN_MAX: Final = 20
     "--delete", is_flag=True, help="Also delete topics and queues that are not in FILE, including their data."
 )
 @click.option("--lower-retention", is_flag=True, help="Allow changes that delete data sooner.")
+@click.option("--reorder-keys", is_flag=True, help="Allow adding partitions to topics with keyed records.")
 @common_with_long_timeout
 def command(
-    common: CommonOptions, file: BinaryIO, *, dry_run: bool, prune: bool, delete: bool, lower_retention: bool
+    common: CommonOptions,
+    file: BinaryIO,
+    *,
+    dry_run: bool,
+    prune: bool,
+    delete: bool,
+    lower_retention: bool,
+    reorder_keys: bool,
 ) -> int:
     """Update topics, queues, issuers, members, rules and quotas to match a FILE from `millpond export`.
 
@@ -66,7 +74,8 @@ def command(
         _refuse(name, mistakes)
 
     async def work(client: Client) -> int:
-        plan = await planning.make_plan(client, definitions, Allowed(prune=prune, delete=delete))
+        allowed = Allowed(prune=prune, delete=delete, reorder_keys=reorder_keys)
+        plan = await planning.make_plan(client, definitions, allowed)
         if plan.mistakes:
             _refuse(name, plan.mistakes)
         changes = [change for step in plan.steps for change in step.changes]

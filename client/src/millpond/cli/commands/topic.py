@@ -50,7 +50,7 @@ _NUMBER = click.IntRange(min=1, max=_partitions_max)
 
 @command.command("create")
 @click.argument("name")
-@click.option("--partitions", type=_NUMBER, default=3, show_default=True, help="Number of partitions.")
+@click.option("--partitions", type=_NUMBER, help="Number of partitions.  [default: 3]")
 @click.option(
     "--replicas", type=_NUMBER, help="Replication factor.  [default: one replica per broker, at most 3]"
 )
@@ -60,15 +60,21 @@ _NUMBER = click.IntRange(min=1, max=_partitions_max)
     help="Number of replicas that must store a record before it is acknowledged.  [default: a majority]",
 )
 @click.option("--config", metavar="KEY=VALUE", multiple=True, help="A topic setting. Can be repeated.")
+@click.option(
+    "--exist-ok",
+    is_flag=True,
+    help="Accept an existing topic with at least --partitions that has, or once had, the other given values.",
+)
 @common
 def create(
     common: CommonOptions,
     name: str,
     *,
-    partitions: int,
+    partitions: int | None,
     replicas: int | None,
     min_insync: int | None,
     config: tuple[str, ...],
+    exist_ok: bool,
 ) -> None:
     """Create the topic NAME.
 
@@ -83,14 +89,19 @@ def create(
 
     async def work(client: Client) -> TopicDescription:
         return await client.admin.create_topic(
-            name, partitions=partitions, replicas=replicas, min_insync=min_insync, config=settings
+            name,
+            partitions=partitions,
+            replicas=replicas,
+            min_insync=min_insync,
+            config=settings,
+            exist_ok=exist_ok,
         )
 
     topic = with_client(common, work)
     if common.as_objects:
         common.print_object({**_as_json(topic), "replicas": topic.replicas, "min_insync": topic.min_insync})
         return
-    print(f"created topic {_topic_summary(topic)}")
+    print(f"{'declared' if exist_ok else 'created'} topic {_topic_summary(topic)}")
     for key in settings:
         print(f"  {key} = {topic.config.get(key)}")
 
@@ -229,6 +240,11 @@ def delete(common: CommonOptions, name: str) -> None:
     type=_NUMBER,
     help="New number of partitions. It can only increase; new partitions are empty.",
 )
+@click.option(
+    "--reorder-keys",
+    is_flag=True,
+    help="Add partitions despite keyed records. A key's new records may then be read before older ones.",
+)
 @click.option("--config", metavar="KEY=VALUE", multiple=True, help="A topic setting. Can be repeated.")
 @click.option(
     "--unset", metavar="KEY", multiple=True, help="A setting to reset to its default. Can be repeated."
@@ -255,6 +271,7 @@ def alter(
     name: str,
     *,
     partitions: int | None,
+    reorder_keys: bool,
     config: tuple[str, ...],
     unset: tuple[str, ...],
     min_insync: int | None,
@@ -263,9 +280,8 @@ def alter(
 ) -> None:
     """Change the settings or replication factor of the topic NAME, or add partitions.
 
-    Adding partitions changes which partition a key maps to, so new records for a key may be read before older
-    ones. With --replicas, the command waits until the new replicas are in sync, while producers and consumers
-    keep running. If it is interrupted, rerun it to finish.
+    With --replicas, the command waits until the new replicas are in sync, while producers and consumers keep
+    running. If it is interrupted, rerun it to finish.
 
     Examples:
       millpond topic alter orders --config retention_ms=3600000
@@ -281,13 +297,20 @@ def alter(
         raise click.UsageError(
             "nothing to change: use --partitions, --replicas, --min-insync, --config or --unset"
         )
+    if reorder_keys and partitions is None:
+        raise click.UsageError("--reorder-keys is only for --partitions")
     if throttle is not None and replicas is None:
         raise click.UsageError("--throttle is only for --replicas")
     rate = None if throttle is None else round(throttle * (1 << 20))
 
     async def work(client: Client) -> TopicDescription:
         alter_topic = partial(
-            client.admin.alter_topic, name, partitions=partitions, config=settings, unset=unset
+            client.admin.alter_topic,
+            name,
+            partitions=partitions,
+            config=settings,
+            unset=unset,
+            reorder_keys=reorder_keys,
         )
         if replicas is None:
             return await alter_topic(min_insync=min_insync)

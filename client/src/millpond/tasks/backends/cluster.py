@@ -151,7 +151,7 @@ class ClusterPort(RealPort):
         To save time, the topics are created side by side, and the queue while the brokers still make its
         topic's files.
         """
-        create = partial(self._client.admin.create_topic, exist_ok=True)
+        create = partial(self._client.admin.create_topic, exist_ok="unchecked")
         sizes = self._sizes.config_of_new_topic()
         state = create(self._state, partitions=STATE_PARTITIONS, config={**STATE_CONFIG, **sizes})
         if lane is None:

@@ -46,11 +46,12 @@ const Readers = ({ topic }) => html`
 
 function AddPartitions({ topic, close }) {
   const now = topic.partitions.length;
-  const submit = ({ partitions }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions) } });
+  const submit = ({ partitions, reorder }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions), reorder_keys: Boolean(reorder) } });
   return html`
     <${Dialog} title="Add partitions" label="Add" close=${close} submit=${submit} done=${(changed) => `The topic now has ${plural(changed.partitions.length, "partition")}.`}>
       <${Field} label="Total partitions" name="partitions" type="number" min=${now + 1} initial=${now + 1} required hint="Currently ${count(now)}." />
-      <${Notice} tone="warn">Partitions cannot be removed. Most keys will map to a different partition, so ordering between old and new messages is not guaranteed.<//>
+      <${Field} type="checkbox" name="reorder" label="Reorder keys" hint="Required if the topic has keyed messages. A key's new messages may then be read before its old ones." />
+      <${Notice} tone="warn">Partitions cannot be removed.<//>
     <//>`;
 }
 
