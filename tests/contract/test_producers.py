@@ -79,9 +79,9 @@ def test_headers_keep_their_order_and_a_time_to_live_is_one_more(queue):
     assert before_ms - 1 <= int(second.headers["millpond-expires"]) - 3_600_000 <= time.time() * 1000 + 1
 
 
-def test_another_priority_is_not_among_the_records_that_consumers_read(queue):
+def test_every_priority_is_among_the_records_that_consumers_read(queue):
     assert [queue.send(name.encode(), priority=name) for name in ("low", "normal")] == [(0, 0), (0, 0)]
-    assert [record.value for record in queue.records()] == [b"normal"]
+    assert sorted(record.value for record in queue.records()) == [b"low", b"normal"]
 
 
 def test_bad_records_and_options_are_refused_with_nothing_written(queue):

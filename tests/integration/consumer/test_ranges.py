@@ -11,7 +11,7 @@ import pytest
 
 from millpond import TopicPartition, group_consumer
 from millpond._core.consumer import reader
-from millpond.errors import DeserializationError, OffsetOutOfRange, UnknownPartition
+from millpond.errors import DeserializationError, OffsetOutOfRange, UnknownPartition, UnknownTopic
 from tests.support.waiting import until
 
 NOON = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=12)
@@ -115,12 +115,14 @@ async def test_offsets_by_partition_repeat_a_run(client, name, in_group):
 
 @pytest.mark.parametrize("option", ["start", "stop"])
 async def test_offsets_that_cannot_be_followed_are_rejected(client, name, option):
+    await client.admin.create_topic(f"{name}-2", partitions=1)
     await client.admin.create_topic(name, partitions=1)
     for offsets, error in (
         ({0: 0}, TypeError),
         ({(name, 0): "0"}, TypeError),
         ({(name, 0): -1}, ValueError),
-        ({("other", 0): 0}, ValueError),
+        ({("other", 0): 0}, UnknownTopic),
+        ({(f"{name}-2", 0): 0}, ValueError),
         ({(name, 1): 0}, UnknownPartition),
         ({TopicPartition(name, 0): 1}, OffsetOutOfRange),
     ):
@@ -150,13 +152,28 @@ async def test_a_start_time_before_the_oldest_record_warns_if_records_were_delet
     assert await places(client, name, **expired) == []
 
 
-@pytest.mark.parametrize(("late_minutes", "warnings"), [(5, 0), (7, 1)])
-async def test_records_far_outside_a_time_range_warn_once(client, name, caplog, late_minutes, warnings):
+@pytest.mark.everyday
+async def test_a_read_between_two_times_has_exactly_the_records_stamped_in_them(client, name, caplog):
     await client.admin.create_topic(name, partitions=1)
-    late = NOON - timedelta(minutes=late_minutes)
+    minutes = [[-5, 10, -3], [70], [20, 90], [-1], [120, 59, 60], [130]]
     async with client.producer() as producer:
-        for timestamp in NOON, late, late, NOON + HOUR:
-            await producer.send(name, b"v", timestamp=timestamp)
-    assert len(await places(client, name, start=NOON, stop=NOON + HOUR)) == 3
-    assert warnings_in(caplog) == warnings
-    assert (await places(client, name, start=NOON + HOUR, stop=NOON), warnings_in(caplog)) == ([], 1)
+        for batch in minutes:
+            times = [NOON + timedelta(minutes=minute) for minute in batch]
+            await producer.send_many(name, [b"%d" % minute for minute in batch], timestamps=times)
+
+    async def read(way, **options):
+        async with client.consumer(name, **options) as consumer:
+            if way == "batches":
+                return [int(value) async for batch in consumer.batches() for value in batch.values]
+            return [int(record.value) async for record in consumer]
+
+    for way in "batches", "records":
+        assert await read(way, start=NOON, stop=NOON + HOUR) == [10, 20, 59]
+        assert await read(way, start=NOON, stop=NOON + HOUR, value_deserializer=int) == [10, 20, 59]
+        assert await read(way, stop=NOON) == [-5, -3, -1]
+        assert await read(way, start=NOON + HOUR, stop="end") == [70, 90, 120, 60, 130]
+    assert warnings_in(caplog) == 0
+    # These resume from where they stop, so they must leave no record out.
+    assert await read("records", start=0, stop=NOON + HOUR) == [-5, 10, -3]
+    assert await read("records", group=name, start=NOON, stop=NOON + HOUR) == [10, -3]
+    assert (await read("records", start=NOON + HOUR, stop=NOON), warnings_in(caplog)) == ([], 1)

@@ -284,11 +284,11 @@ async def test_retention_that_was_faster_is_counted_or_raised(
     broker.append(0, b"a")
     broker.append(0, b"b")
     broker.logs[0].trim(1)
-    async with scripted.consumer("t", start=0) as consumer:
+    async with scripted.consumer("t", start=0, on_gap="warn") as consumer:
         assert await values(consumer, 1) == [b"b"]
         assert consumer.records_skipped == 1
         assert "1 records were deleted or lost before they were read" in caplog.text
-    async with scripted.consumer("t", start=0, on_gap="raise", partitions=[0]) as consumer:
+    async with scripted.consumer("t", start=0, partitions=[0]) as consumer:
         with pytest.raises(OffsetOutOfRange):
             await anext(consumer)
         await consumer.seek("t", 0, offset=1)

@@ -72,12 +72,14 @@ async def take(consumer: GroupConsumer[Any, Any], count: int) -> list[Any]:
 async def test_a_group_goes_on_behind_what_was_finished(
     broker: ScriptedCoordinator, scripted: Client
 ) -> None:
-    """On a clean exit that includes the record in hand."""
+    """Leaving the block does not finish the record in hand, but `commit` does."""
     fill(broker)
     async with member(scripted) as consumer:
         first = await take(consumer, 7)
+    assert sum(broker.committed().values()) == 6
     async with member(scripted) as consumer:
-        rest = await take(consumer, 13)
+        rest = await take(consumer, 14)
+        await consumer.commit()
     assert len({record.value for record in first + rest}) == 20
     assert broker.committed() == dict.fromkeys(range(4), 5)
     assert not broker.coordinator.groups["g"].members
@@ -146,7 +148,7 @@ async def test_a_batch_counts_once_the_next_is_asked_for(
         async with asyncio.timeout(20):
             assert list((await anext(batches)).values) == [b"c"]
         await until(lambda: broker.committed().get(0) == 2)
-    assert [stored[0] for _, stored in broker.commits] == [0, 2, 3]
+    assert [stored[0] for _, stored in broker.commits] == [0, 2, 2]
 
 
 async def test_polled_records_count_once_the_next_are_asked_for(
@@ -255,6 +257,8 @@ async def test_a_record_that_takes_longer_than_the_session_is_not_read_for_ever(
             seen += await take(consumer, 1)
             broker.drop_members()
             await until(lambda: len(broker.coordinator.groups["g"].members) == 1)
+        while broker.committed()[0] < 3:
+            seen += await consumer.poll(timeout=0.05)
     assert [record.value for record in seen] == [b"a", b"b", b"c"]
     assert broker.committed() == BEGUN | {0: 3}
 
@@ -443,12 +447,14 @@ async def test_a_group_reads_what_replaced_records_that_it_had_committed(
         broker.append(0, value)
     async with member(scripted) as consumer:
         assert [record.value for record in await take(consumer, 3)] == [b"a", b"b", b"c"]
+        await consumer.commit()
     assert broker.coordinator.groups["g"].positions[TOPIC_ID.hex()][0] == (3, 0, "")
     broker.logs[0].lose(1)
     for value in (b"x", b"y", b"z"):
         broker.append(0, value)
     async with member(scripted) as consumer:
         assert [record.value for record in await take(consumer, 3)] == [b"x", b"y", b"z"]
+        await consumer.commit()
     assert "t-0: offsets 1 to 2 were read and then lost" in caplog.text
     assert broker.coordinator.groups["g"].positions[TOPIC_ID.hex()][0] == (4, 1, "")
 

@@ -53,6 +53,8 @@ async def test_a_group_continues_at_an_offset_a_time_or_an_end_of_the_log(
     for time in (20260301, *(int(NOON.timestamp()) * 1000**power for power in range(4))):
         with pytest.raises(InvalidRequest, match="the time 2026-03-01"):
             await reset(topic, topic, to=time)
+    with pytest.raises(InvalidRequest):
+        await reset(topic, topic, to=datetime.now(UTC) + timedelta(hours=1))
     assert await read_to_the_end(client, topic) == [9]
     with pytest.raises(UnknownPartition):
         await reset(topic, topic, to=1, partitions=[1])

@@ -51,7 +51,7 @@ async def test_on_revoke_is_called_at_close_and_commits_only_what_is_finished(cl
                 raise ConnectionError
     await consumer.close()
     assert revoked == [[TopicPartition(names.source, 0)]]
-    assert await committed(client, names.name) == (2 if fails else 3)
+    assert await committed(client, names.name) == 2
 
 
 async def test_on_lost_hears_of_partitions_that_go_without_on_revoke(client, names) -> None:

@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("failing", [0, 1, 4])
-@pytest.mark.parametrize("way", ["bound", "auto", "manual"])
+@pytest.mark.parametrize("way", ["bound", "manual"])
 async def test_an_abort_before_the_offsets_were_added_loses_no_input(client, names, way, failing) -> None:
     inputs, fails = await fill(client, names.source, 10), {failing}
     async with client.producer(transactional_id=names.name) as producer:
@@ -44,7 +44,7 @@ async def test_a_program_may_redo_the_records_in_hand_if_it_had_not_added_their_
     inputs = await fill(client, names.source, 4)
     async with (
         client.producer(transactional_id=names.name) as producer,
-        client.consumer(names.source, group=names.name, stop="end") as consumer,
+        client.consumer(names.source, group=names.name, commit="manual", stop="end") as consumer,
     ):
         async for record in consumer:
             for fails in (True, False):
@@ -78,11 +78,8 @@ async def test_records_that_come_again_cannot_be_committed_before_they_have(clie
     assert await numbers(client, names.target) == [0]
 
 
-async def test_the_first_transaction_takes_back_what_was_committed_automatically(
-    client, names, monkeypatch
-) -> None:
-    monkeypatch.setattr(binding, "UNDECIDED_SECONDS", 0.05)
-    inputs = await fill(client, names.source, 5)
+async def test_commit_offsets_rejects_automatic_commits_and_takes_them_back(client, names) -> None:
+    await fill(client, names.source, 5)
     async with (
         client.producer(transactional_id=names.name) as producer,
         client.consumer(names.source, group=names.name, commit_interval=0.01) as consumer,
@@ -91,11 +88,18 @@ async def test_the_first_transaction_takes_back_what_was_committed_automatically
         async with asyncio.timeout(60):
             while await committed(client, names.name) < 5:
                 await consumer.poll(timeout=0.01)
-        async with producer.transaction() as transaction:
-            await transaction.commit_offsets(consumer)
-            await transaction.abort()
-        assert await committed(client, names.name) == 0
-        assert [record.offset for record in await take(consumer, 5)] == inputs
+
+        async def write() -> None:
+            async with producer.transaction() as transaction:
+                transaction.send(names.target, b"0")
+                await transaction.commit_offsets(consumer)
+
+        for _ in range(2):
+            with pytest.raises(InvalidConfig) as raised:
+                await write()
+            assert raised.value.key == "commit"
+    assert await committed(client, names.name) == 0
+    assert await numbers(client, names.target) == []
 
 
 @pytest.mark.parametrize("is_bound", [True, False])
@@ -250,12 +254,12 @@ async def test_the_next_task_gets_what_a_cancelled_one_had_in_hand(client, names
 
 
 @pytest.mark.parametrize("read", [by_poll, by_wait_for, one_by_one])
-async def test_a_reading_task_that_returns_has_finished_its_records(client, names, read) -> None:
+async def test_a_reading_task_that_returns_has_not_finished_its_records(client, names, read) -> None:
     await fill(client, names.source, 1)
     async with client.consumer(names.source, group=names.name) as consumer:
         while not await asyncio.create_task(read(consumer)):
             pass
-    assert await committed(client, names.name) == 1
+    assert await committed(client, names.name) == 0
 
 
 async def test_the_records_before_one_that_cannot_be_read_are_committed_with_their_transaction(
@@ -466,26 +470,7 @@ async def test_records_that_an_interrupt_keeps_from_the_program_come_again_witho
     assert await asyncio.to_thread(program) == 5
 
 
-async def test_records_that_are_collected_for_a_first_transaction_are_not_committed(
-    client, names, monkeypatch
-) -> None:
-    monkeypatch.setattr(binding, "UNDECIDED_SECONDS", 3600.0)
-    await fill(client, names.source, 5)
-    with suppress(LookupError):
-        async with (
-            client.producer(transactional_id=names.name),
-            client.consumer(names.source, group=names.name, commit_interval=0.01) as consumer,
-        ):
-            await take(consumer, 5)
-            assert await consumer.poll(timeout=0.1) == []
-            raise LookupError
-    assert await committed(client, names.name) == 0
-
-
-async def test_automatic_commits_go_on_after_a_transaction_without_offsets(
-    client, names, monkeypatch
-) -> None:
-    monkeypatch.setattr(binding, "UNDECIDED_SECONDS", 3600.0)
+async def test_automatic_commits_go_on_after_a_transaction_without_offsets(client, names) -> None:
     await fill(client, names.source, 5)
     async with (
         client.producer(transactional_id=names.name) as producer,
@@ -499,36 +484,16 @@ async def test_automatic_commits_go_on_after_a_transaction_without_offsets(
             await consumer.poll(timeout=0.01)
 
 
-@pytest.mark.parametrize(("commit", "warnings"), [("auto", 1), ("manual", 0)])
-async def test_commit_offsets_warns_once_of_automatic_commits(
-    client, names, caplog, commit, warnings
-) -> None:
-    async with (
-        client.producer(transactional_id=names.name) as producer,
-        client.consumer(names.source, group=names.name, commit=commit) as consumer,
-    ):
-        for _ in range(2):
-            async with producer.transaction() as transaction:
-                await transaction.commit_offsets(consumer)
-    assert caplog.text.count("CAN BE SKIPPED") == warnings
-
-
-@pytest.mark.parametrize(
-    ("last_line", "offset"),
-    [("", 5), ("1 / 0", 0), ("try: 1 / 0\nfinally: consumer.close()", 0), ("with client: 1 / 0", 0)],
-    ids=["exit", "crash", "consumer closed", "client closed"],
-)
-async def test_a_script_without_a_transaction_commits_unless_it_fails(
-    client, millpond_cluster, names, last_line, offset
+@pytest.mark.parametrize(("reading", "offset"), [("list(consumer)", 5), ("consumer.poll(min_records=5)", 0)])
+async def test_a_script_commits_what_it_has_finished_at_exit(
+    client, millpond_cluster, names, reading, offset
 ) -> None:
     await fill(client, names.source, 5)
     script = f"""
 import millpond.sync
 client = millpond.sync.connect({millpond_cluster.bootstrap!r})
-producer = client.producer(transactional_id={names.name!r})
 consumer = client.consumer({names.source!r}, group={names.name!r}, stop="end")
-print(len(list(consumer)))
-{last_line}
+print(len({reading}))
 """
     done = await asyncio.to_thread(
         subprocess.run, [sys.executable, "-c", script], capture_output=True, timeout=120

@@ -144,7 +144,7 @@ async def test_records_come_again_after_a_caught_exception_if_offsets_come_first
             await producer.enqueue(source, value)
     async with (
         asyncio.timeout(60),
-        client.consumer(source, group=source) as consumer,
+        client.consumer(source, group=source, commit="manual") as consumer,
         client.producer(transactional_id=source) as producer,
     ):
         while values[-1] not in seen:

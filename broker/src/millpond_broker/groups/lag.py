@@ -448,8 +448,8 @@ def _read_positions(group: Group, topics: Topics) -> dict[Partition, StoredPosit
 
 def _priority_topic_ids(topic_id: str, topics: Topics) -> Iterator[str]:
     name, _ = topics.by_id.get(topic_id, ("", 0))
-    for priority in PRIORITIES:
-        if (topic := topics.by_name.get(companion(name, priority))) is not None:
+    for other in {companion(name, priority) for priority in PRIORITIES} - {name}:
+        if (topic := topics.by_name.get(other)) is not None:
             candidate_id = bytes.fromhex(topic.topic_id)
             if companion_id(candidate_id, bytes.fromhex(topic_id)) == candidate_id:
                 yield topic.topic_id

@@ -612,7 +612,8 @@ class Admin:
     """Reset a consumer group's committed offsets in one topic.
 
     The group must have no members. Pass exactly one of `to` and `shift`. Offsets outside the log are
-    clamped to its start or end.
+    clamped to its start or end. Without `partitions`, a reset to the beginning, the end or a time also
+    covers the topic's priorities.
 
     Args:
         group: The name of the consumer group.
@@ -630,8 +631,8 @@ class Admin:
         UnknownGroup: The group does not exist.
         UnknownTopic: The topic does not exist.
         GroupNotEmpty: The group has members. The error names members to stop first.
-        InvalidRequest: The offset is past the end of every partition and looks like a timestamp, or the
-            topic is internal.
+        InvalidRequest: The time is in the future, the offset is past the end of every partition and
+            looks like a timestamp, or the topic is internal.
     """
     delete_group = _as_blocking(asyncio_admin.Admin.delete_group)
     """Delete a consumer group and its committed offsets.

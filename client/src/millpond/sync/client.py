@@ -281,7 +281,8 @@ class Client(Closing):
         the consumer after use, or use it as a context manager.
 
         Args:
-            *topics: The names of the topics to read. Can be omitted if `pattern` is given.
+            *topics: The names of the topics to read, each with all its priorities. Can be omitted if
+                `pattern` is given.
             **options: Any of the following keyword arguments.
             group: The name of the consumer group to join: any string of up to 32,767 bytes.
             commit: `"auto"` commits the offsets of processed records periodically, and when the consumer
@@ -304,10 +305,10 @@ class Client(Closing):
             on_lost: Called with partitions that were lost without `on_revoke`, because the group evicted this
                 member or their topic was deleted. It runs when you request records, and its exceptions are
                 raised from that call.
-            partitions: The partition numbers to read in each topic. Defaults to all, including those added
-                later. Not allowed with `group`.
+            partitions: The partition numbers to read in each topic, without its priority topics. Defaults to
+                all, including those added later. Not allowed with `group`.
             pattern: A regular expression that selects topics by their whole name, including topics created
-                later.
+                later. It selects dead-letter topics only if it spells out `dlq`.
             start: Where to start in each partition: `"beginning"`, `"end"`, an offset, a timezone-aware
                 `datetime`, or offsets by partition as `Admin.list_offsets` returns them. Partitions that are
                 created later, or that the offsets omit, are read from the beginning. In a group, this applies
@@ -315,15 +316,17 @@ class Client(Closing):
             stop: Where iteration ends; `None` keeps waiting for new records. `"end"` stops after everything
                 that was committed when the consumer opened, and not in the middle of a transaction. Opening
                 then waits for open transactions, and raises `OperationTimeout` if one blocks other records
-                for longer than the client's timeout. An offset or a `datetime` ends each partition earlier:
-                before that offset, or before the first record at or after that time. With offsets by
-                partition, omitted partitions are not read, and an offset past the end raises
-                `OffsetOutOfRange`. In a group, each member has its own end and waits until the group has read
-                up to it, so close members that have finished.
+                for longer than the client's timeout. An offset ends each partition before that offset. With
+                offsets by partition, omitted partitions are not read, and an offset past the end raises
+                `OffsetOutOfRange`. A `datetime` as `start` or `stop` selects exactly the records stamped in
+                that range, except in a group or with offsets as `start`: there it stands for the offset of
+                the first record at or after that time. In a group, each member has its own end and waits
+                until the group has read up to it, so close members that have finished.
             on_bad_record: What to do when a deserializer fails. `"raise"` raises `DeserializationError` and
                 moves past the record. `"deliver"` returns the record with its raw bytes and with `error` set.
-            on_gap: What to do when retention has deleted unread records. `"warn"` logs a warning and counts
-                them in `records_skipped`. `"raise"` raises `OffsetOutOfRange`.
+            on_gap: What to do when unread records were deleted. `"warn"` logs a warning and counts them in
+                `records_skipped`. `"raise"` raises `OffsetOutOfRange`. The default warns if an operator has
+                trimmed them or given them up, and raises if retention has deleted them.
             isolation: `"committed"` returns a transaction's records only after it commits; until then,
                 reading waits at its first record. `"uncommitted"` returns them immediately, even if the
                 transaction is aborted.

@@ -329,7 +329,7 @@ class Consumer(Closing, Generic[K, V]):
         Args:
             topic: The name of a topic that this consumer reads.
             partition: The partition number.
-            offset: The offset of the next record to read. If retention has deleted it, `on_gap` applies. An
+            offset: The offset of the next record to read. If it was deleted, `on_gap` applies. An
                 offset past the end raises `OffsetOutOfRange` on the next read; in a consumer group, it means
                 the end.
             timestamp: The time to read from, as milliseconds since the Unix epoch (UTC) or a timezone-aware

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
+from millpond.wire.companions import companion_id
 from millpond_broker.core.groups.lag import Lag
+from millpond_broker.core.groups.requests import Topic, Topics
 from millpond_broker.core.groups.state import CONSUMERS, Group, Member, Position
 from millpond_broker.groups.lag import _GroupMeasurement, _read_positions
 
-TOPICS = SimpleNamespace(by_id={"a": ("orders", 2), "b": ("returns", 1)})
+TOPICS = Topics(1, {"orders": Topic("a", 2), "returns": Topic("b", 1)})
 
 
 def group(*topics: str) -> Group:
@@ -40,3 +40,11 @@ def test_a_topic_has_the_records_of_all_its_partitions_and_the_earliest_time() -
 def test_a_group_without_members_is_behind_in_all_that_it_has_read() -> None:
     """seglo/kafka-lag-exporter#36: the lag vanished with the last member, just when it mattered."""
     assert next_offsets(group(), TOPICS) == {("a", 0): 5, ("a", 1): 0, ("b", 0): 7}
+
+
+def test_a_stopped_group_is_behind_in_a_new_priority_but_not_in_a_namesake() -> None:
+    main, namesake = bytes(16).hex(), bytes(range(16)).hex()
+    low = companion_id(b"x" * 16, bytes(16)).hex()
+    topics = Topics(1, {"a": Topic(main, 1), "a.low": Topic(low, 1), "a.high": Topic(namesake, 1)})
+    stopped = Group(CONSUMERS, 0, positions={main: {0: Position(5)}})
+    assert next_offsets(stopped, topics) == {(main, 0): 5, (low, 0): 0}

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -263,3 +264,32 @@ def test_only_records_that_are_in_the_queue_can_be_committed(directory: Path) ->
             with pytest.raises(InvalidRecord, match="is not in this queue"):
                 queue.commit("group", stranger)
         assert queue.stats().groups == {}
+
+
+def test_a_group_reads_and_commits_all_priorities(directory) -> None:
+    with embedded.open(directory, partitions=1) as queue:
+        following = queue.consume("other", timeout=10)
+        for priority in "normal", "low", "critical":
+            queue.produce(b"k", priority.encode(), priority=priority)
+            assert next(following).value == priority.encode()
+        queue.commit("group", queue.consume("group", stop="end").poll(min_records=3))
+        queue.produce(b"k", b"later", priority="low")
+        assert queue.stats().groups["group"].lag_records == {0: 0, "low": 1, "critical": 0}
+    with embedded.open(directory) as queue:
+        assert [(it.topic, it.value) for it in queue.consume("group", stop="end")] == [
+            ("queue.low", b"later")
+        ]
+        assert [it.value for it in queue.consume("new", partitions=[0], stop="end")] == [b"normal"]
+
+
+def test_read_all_has_exactly_the_records_from_before_a_time_in_all_priorities(
+    directory, monkeypatch
+) -> None:
+    pyarrow = pytest.importorskip("pyarrow")
+    noon = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
+    with embedded.open(directory, partitions=1) as queue:
+        for seconds, priority in (-2, None), (5, None), (-1, None), (0, None), (-3, "low"):
+            monkeypatch.setattr(time, "time_ns", lambda: int(noon.timestamp() + seconds) * 10**9)  # noqa: B023
+            queue.produce(b"k", b"%d" % seconds, priority=priority)
+        monkeypatch.undo()
+        assert pyarrow.table(queue.read_all(stop=noon))["value"].to_pylist() == [b"-2", b"-1", b"-3"]

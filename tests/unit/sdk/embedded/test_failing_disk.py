@@ -394,7 +394,7 @@ def test_a_group_that_was_past_the_damage_is_told_of_it_and_not_sent_back() -> N
     files.flip_bit(path, files.list(path.parent)[path.name] // 2 * 8)
     files.unlink(path.parent / "checkpoint")
     with embedded.open(HOME, partitions=2, files=files) as queue:
-        assert queue.stats().groups["group"].committed == {0: 10}
+        assert queue.stats().groups["group"].committed == {0: 10, 1: 0}
         with pytest.raises(CorruptBatch):
             list(queue.consume("group", timeout=0))
 

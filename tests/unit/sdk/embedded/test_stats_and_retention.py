@@ -13,6 +13,7 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded import _writer, opening, upkeep
+from millpond.errors import OffsetOutOfRange
 from tests.support.waiting import block_until
 from tests.unit.sdk.embedded.taking import taken
 from tests.unit.sdk.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
@@ -58,7 +59,7 @@ def test_lag_counts_what_a_group_has_not_committed_in_every_partition(directory:
         queue.commit("group", seen[0])
         queue.commit("group", seen[2]._replace(offset=9))
         group = queue.stats().groups["group"]
-    assert group.committed == {0: 4, 2: 10}
+    assert group.committed == {0: 4, 1: 0, 2: 10}
     assert group.lag_records == {0: 6, 1: 10, 2: 0}
 
 
@@ -167,7 +168,7 @@ def test_retention_holds_for_one_opening_only(directory: Path, clock: Iterator[l
         assert queue.stats().records > 50
 
 
-def test_a_group_whose_next_records_were_dropped_skips_them_with_a_warning(
+def test_a_group_whose_next_records_were_dropped_raises_unless_it_chooses_to_skip_them(
     directory: Path, clock: Iterator[list[int]], caplog: pytest.LogCaptureFixture
 ) -> None:
     with embedded.open(
@@ -181,14 +182,15 @@ def test_a_group_whose_next_records_were_dropped_skips_them_with_a_warning(
         for _ in range(50):
             queue.produce(b"k", bytes(1000))
         log_start = queue.stats().partitions[0].log_start
-        with caplog.at_level(logging.WARNING, "millpond.embedded"):
-            assert next(queue.consume("group", timeout=0)).offset == log_start
-        assert f"group group skips {log_start - 1} records of partition 0" in caplog.text
-        assert queue.stats().groups["group"].lag_records == {0: 51 - log_start}
+        for consumer in queue.consume("group", timeout=0), running:
+            with pytest.raises(OffsetOutOfRange) as raised:
+                next(consumer)
+            assert (raised.value.offset, raised.value.log_start) == (1, log_start)
         caplog.clear()
         with caplog.at_level(logging.WARNING, "millpond.embedded"):
-            assert next(running).offset == log_start
-        assert "group running skips" in caplog.text
+            assert next(queue.consume("group", timeout=0, on_gap="warn")).offset == log_start
+        assert len(caplog.records) == 1
+        assert queue.stats().groups["group"].lag_records == {0: 51 - log_start}
         caplog.clear()
         with caplog.at_level(logging.WARNING, "millpond.embedded"):
             assert next(queue.consume("newcomer", timeout=0)).offset == log_start
@@ -217,3 +219,17 @@ def test_a_failure_to_drop_old_segments_is_logged_and_the_records_are_acknowledg
         assert queue.stats().records < 20
     with embedded.open(directory, partitions=1, config=config) as queue:
         assert [record.offset for record in queue.consume("group", timeout=0)][-1] == 39
+
+
+@pytest.mark.parametrize("priority", [None, "low"])
+def test_a_gap_is_noticed_in_a_log_in_which_the_group_has_read_nothing(directory, clock, priority) -> None:
+    config = {"segment_bytes": 4096, "retention_bytes": 4096}
+    with embedded.open(directory, partitions=2, config=config) as queue:
+        queue.produce(key_of(0, 2), b"first")
+        queue.commit("group", list(queue.consume("group", stop="end")))
+        for _ in range(50):
+            queue.produce(key_of(1, 2), bytes(1000), priority=priority)
+        queue.stats()
+        with pytest.raises(OffsetOutOfRange) as raised:
+            list(queue.consume("group", stop="end"))
+    assert (raised.value.topic, raised.value.offset) == ("queue.low" if priority else "queue", 0)
