@@ -26,7 +26,7 @@ from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition
 from millpond.embedded.retention import needs_of
-from millpond.embedded.settings import keep_letters, load_settings
+from millpond.embedded.settings import keep_cleanup_policy, keep_letters, load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import Intake
 from millpond.embedded.upkeep import Upkeep
@@ -128,6 +128,8 @@ class Store:
         inventory = self._inventory = Inventory(files, self._directory.path)
         if files.exists(place(PROGRESS, 0)):
             options = beside_workers(options, settings, self.path)
+        policy = "delete" if options.compaction is None else config.cleanup_policy
+        keep_cleanup_policy(files, self.path, settings, policy)
         if letters_ms is not None:
             keep_letters(files, self.path, settings, letters_ms)
         # The log of offsets is created last. If it exists, all others existed too.

@@ -5,15 +5,16 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import EllipsisType
 from typing import Literal
 
 from millpond.embedded._places import PARTITIONS_MAX
 from millpond.embedded.queue import Queue
-from millpond.embedded.settings import check_open_files, parse_config
+from millpond.embedded.settings import check_open_files, parse_config, stored_settings
 from millpond.wire.durations import Duration
-from millpond.wire.errors import InvalidConfig
+from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.timestamps import seconds
 from millpond_broker.storage.files import Files, OsFiles
 
@@ -41,7 +42,8 @@ def open(  # noqa: A001 - the public name; users write embedded.open
             second of records (`flush_interval_ms`).
         config: Topic settings by name, such as `{"retention_bytes": 1 << 30}`. They apply only until the
             queue is closed. By default, records are never deleted. With `{"cleanup_policy": "compact"}`, only
-            the latest record for each key is kept.
+            the latest record for each key is kept. The directory remembers that policy, which cannot be
+            changed back to `"delete"`.
         keep_dead_letters: Seconds to keep a dead letter. None keeps it until it is purged. If omitted, the
             queue uses the last value that it was given. If it has never been given one, dead letters are kept
             for 30 days, counting only days on which the queue is used, however briefly.
@@ -73,6 +75,10 @@ def open(  # noqa: A001 - the public name; users write embedded.open
         b'ada' b'Welcome!'
         ```
     """
+    files, home = files or OsFiles(), Path(path).absolute()
+    with suppress(MillpondError, OSError):  # opening the directory reports what is wrong with it
+        if (stored := stored_settings(files, home)) is not None:
+            config = {"cleanup_policy": stored.cleanup_policy, **(config or {})}
     settings = parse_config(config or {}, flush)
     letters_ms = None
     if keep_dead_letters is not ...:
@@ -86,4 +92,4 @@ def open(  # noqa: A001 - the public name; users write embedded.open
         )
     if partitions is not None:
         check_open_files(partitions)
-    return Queue(files or OsFiles(), Path(path).absolute(), partitions, settings, letters_ms)
+    return Queue(files, home, partitions, settings, letters_ms)

@@ -76,6 +76,7 @@ class Settings:
         partitions: int,
         flush: str,
         *,
+        cleanup_policy: str = "delete",
         has_workers: bool = False,
         letters_expire_from: int | None = 0,
         letters_ms: float | None = RETENTION_MS,
@@ -84,6 +85,8 @@ class Settings:
         self.topic_id = topic_id
         self.partitions = partitions
         self.flush = flush
+        self.cleanup_policy = cleanup_policy
+        """The policy with which the queue was last opened. Earlier versions do not store this."""
         self.has_workers = has_workers
         """Whether the queue has had a worker while not compacted. If so, it is never compacted (rule 34)."""
         self.letters_expire_from = letters_expire_from
@@ -114,6 +117,7 @@ def stored_settings(files: Files, path: Path) -> Settings | None:
         stored["topic_id"],
         stored["partitions"],
         stored["flush"],
+        cleanup_policy=stored.get("cleanup_policy", "delete"),
         has_workers=has_workers,
         letters_expire_from=stored.get("letters_expire_from"),
         letters_ms=stored.get("letters_ms", RETENTION_MS),
@@ -130,6 +134,19 @@ def note_workers(files: Files, path: Path, settings: Settings) -> None:
     """Set `has_workers` in the queue's stored settings. Raises StorageFull and StorageFailed."""
     if not settings.has_workers:
         _change(files, path, settings, has_workers=True)
+
+
+def keep_cleanup_policy(files: Files, path: Path, settings: Settings, policy: str) -> None:
+    """Store the cleanup policy. Raises InvalidConfig if it ends compaction, StorageFull and StorageFailed."""
+    if policy == settings.cleanup_policy:
+        return
+    if policy == "delete":
+        raise InvalidConfig(
+            key="cleanup_policy",
+            reason=f"this queue is a table ({settings.cleanup_policy!r}), and 'delete' would lose its keys;"
+            " omit the setting",
+        )
+    _change(files, path, settings, cleanup_policy=policy)
 
 
 def note_letters_expire(files: Files, path: Path, settings: Settings, offset: int) -> None:

@@ -131,3 +131,16 @@ def test_a_table_that_has_missed_a_tombstone_drops_the_key(directory):
         may_go_on.set()
         table.catch_up()
         assert table.copy() == {b"kept": b"2"}
+
+
+def test_a_directory_stays_a_table_whatever_it_is_opened_with(tmp_path) -> None:
+    with embedded.open(tmp_path / "q", config={"cleanup_policy": "compact"}) as queue:
+        queue.produce(b"k", b"v")
+    with embedded.open(tmp_path / "q", config={"retention_ms": 1000}) as queue:
+        queue.backup(tmp_path / "copy")
+    with pytest.raises(InvalidConfig) as rejected:
+        embedded.open(tmp_path / "q", config={"cleanup_policy": "delete"})
+    assert rejected.value.key == "cleanup_policy"
+    for name in ("q", "copy"):
+        with embedded.open(tmp_path / name) as queue, queue.table() as table:
+            assert table.copy() == {b"k": b"v"}
