@@ -111,7 +111,11 @@ def test_a_read_only_cluster_refuses_each_kind_of_write_and_serves_reads(role):
                 assert (refused.value.role, refused.value.outcome) == (role, "not_written")
             assert await listed(tasks) == ["old"]
         assert await values_of(client, "orders") == [b"first"]
-        assert (await prices.get(b"tea")).value == b"3"
+        if role == "retired":  # its successor may have another price by now
+            with pytest.raises(ClusterReadOnly):
+                await prices.get(b"tea")
+        else:
+            assert (await prices.get(b"tea")).value == b"3"
         assert (await admin.describe_queue("orders", "packers")).leased == 0
         await admin.elect_leaders()
 

@@ -166,6 +166,27 @@ async def test_the_members_of_a_retired_cluster_do_not_hold_up_the_move_back(pai
     assert (await mirror.promote(east, drain_source=west)).groups == 1
 
 
+async def test_readers_of_a_retired_cluster_get_its_records_and_then_an_error(pair):
+    east = pair.source
+    await east.admin.create_topic(
+        "t", partitions=2, config={"cleanup_policy": "compact", "key_index": "true"}
+    )
+    async with east.table("t") as table, east.consumer("t") as consumer:
+        await table.set(b"k", b"v")
+        await mirror.retire(east, successor="west:7070")
+        assert (await anext(consumer)).value == b"v"
+        with pytest.raises(ClusterReadOnly) as ended:
+            await anext(consumer)
+        assert ended.value.other_address == "west:7070"
+        await until(lambda: table._error is not None)
+        with pytest.raises(ClusterReadOnly):
+            table.get(b"k")
+    with pytest.raises(ClusterReadOnly):
+        await east.table("t", lazy=True).get(b"k")
+    async with east.consumer("t", stop="end") as salvaging:
+        assert [record.value async for record in salvaging] == [b"v"]
+
+
 async def test_positions_that_exceed_one_request_are_stored_in_several(pair, monkeypatch):
     requests = []
 

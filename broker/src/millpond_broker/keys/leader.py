@@ -336,6 +336,10 @@ class PartitionKeys:
         """Answer new reads, or let them wait. Raises if none of them can be served."""
         log, rules = self._ready()
         rules.check_placed([read.key for read in reads], self.partition.name)
+        # The successor has the current values. A finished job's result stays true, so it is served.
+        role = self.partition.options.read_only
+        if role is not None and role.name == "retired" and not self._is_state_of_app:
+            raise role.refusal()
         for read in reads:
             read.log_end = log.log_end
         self._answer_or_park(client, reads)

@@ -292,7 +292,18 @@ class FetchSession:
     def ping(self, number: int) -> None:
         """Answer with this number at once, regardless of credit: the client checks whether the broker is
         alive.
+
+        A client pings while it waits for records. In a retired cluster none will come, so the subscriptions
+        that have had all records end (rule M1). Readers that stop at the end, such as backups, never wait.
         """
+        if self._partitions.is_retired:
+            for each in [*self._subscriptions.values()]:
+                role = each.partition.options.read_only
+                has_all = (
+                    each.sent_log_start is not None and each.next_offset >= each.partition.high_watermark
+                )
+                if role is not None and has_all:
+                    self._end_subscription(each.handle, role.refusal())
         self._pong = number
         self.wake()
 
