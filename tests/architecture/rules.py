@@ -98,6 +98,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.worker": _SDK,
         "millpond.runner": _SDK,
         "millpond.table": _SDK,
+        "millpond._table_conflicts": _SDK,
         "millpond._table_reader": _SDK,
         "millpond.lazy_table": _SDK,
         "millpond.schedules": _SDK,
@@ -351,6 +352,7 @@ FENCES: Final = (
         (
             "millpond._core.exact_decimals",
             "millpond._core.older_records",
+            "millpond._core.stored_values",
             "millpond._core.type_tags",
             "millpond._core.typed_json",
             "millpond._jobs",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 
 import pytest
 
@@ -89,12 +90,43 @@ def test_later_changes_are_told_in_order_even_if_the_callback_fails(compacted):
     assert told == [("a", 1), ("a", 2), ("before", None), ("absent", None)]
 
 
-def test_a_value_that_cannot_be_read_takes_only_its_key(compacted):
-    compacted.send_many([(b"a", b"1"), (b"b", b"2"), (b"a", b"x"), (b"c", b"3")])
-    table = compacted.table(value_deserializer=int)
-    assert dict(table) == {b"b": 2, b"c": 3}
+def test_an_unreadable_value_raises_until_its_key_is_set_or_deleted(compacted):
+    compacted.send_many([(b"a", b"1"), (b"b", b"2"), (b"a", b"x"), (b"c", b"y")])
+    told = []
+    table = compacted.table(value_deserializer=int, on_change=lambda *change: told.append(change))
+    assert (b"a" in table, sorted(table), table[b"b"]) == (True, [b"a", b"b", b"c"], 2)
     table.set(b"b", b"no number")
-    assert dict(table) == {b"c": 3}
+    for read in (lambda: table[b"a"], lambda: table.get(b"b"), table.copy, table.items, table.values):
+        with pytest.raises(DeserializationError):
+            read()
+    table.set(b"a", b"5")
+    table.delete(b"b")
+    table.delete(b"c")
+    assert dict(table) == {b"a": 5}
+    assert told == [(b"a", 5), (b"b", None), (b"c", None)]
+
+
+@dataclass
+class Seat:
+    row: int
+
+
+@pytest.mark.parametrize("call", ["update", "if_version", "set_many", "read and set", "set"])
+def test_an_update_keeps_a_field_that_the_model_lacks_and_a_plain_set_replaces_it(make, call):
+    queue = make(1, **INDEXED)
+    queue.send_many([(b"k", b'{"row":1,"meal":"fish"}'), (b"other", b'{"row":0}')])
+    table = queue.table(
+        lazy=call not in ("read and set", "set"), value_serializer=Seat, value_deserializer=Seat
+    )
+    if call == "update":
+        table.update(b"k", lambda seat: Seat(seat.row + 1))
+    elif call == "if_version":
+        table.set(b"k", Seat(2), if_version=table.get(b"k").version)
+    elif call == "set_many":
+        table.set_many([Write(b"k", Seat(2), table.get_many([b"k", b"other"])[0].version)])
+    else:
+        table.set(b"k", Seat(2 if call == "set" else table[b"k"].row + 1))
+    assert json.loads(queue.table()[b"k"]) == ({"row": 2} if call == "set" else {"row": 2, "meal": "fish"})
 
 
 def test_a_key_that_no_dictionary_takes_is_passed_over(compacted):

@@ -28,6 +28,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.look_ahead import LookAhead
 from millpond._transport.retry import is_transient
 from millpond.consumer import Consumer
+from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError, OperationTimeout, UnknownTopic
 from millpond.wire.record import TopicPartition
 
@@ -153,6 +154,12 @@ class TableReader(Consumer[Any, Any]):
             return first
         cursor = self._fetcher.cursors.get(key)
         return 0 if cursor is None else cursor.next_offset
+
+    def unshown(self, partition: int) -> tuple[list[Batch], int]:
+        """Return the batches that are held back in a partition, and the offset of the first unread one."""
+        key = TopicPartition(self._topic.name, partition)
+        cursor = self._fetcher.cursors.get(key)
+        return self._held.batches(key), 0 if cursor is None else cursor.next_offset
 
     def passed_to(self, partition: int, leader_epoch: int) -> int:
         """Return the offset below which the table has dealt with the records that were written in this leader

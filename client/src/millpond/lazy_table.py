@@ -302,10 +302,12 @@ class LazyTable(Openable, Generic[K, V]):
             lost = None  # its topic was deleted
         bytes_max = topic.record_bytes_max
         partition_of = topic.partition_for
-        calls = [
-            RoutedCall(each.key, None, each)
-            for each in [self._coding.write(write, bytes_max) for write in writes]
-        ]
+        coded = [self._coding.write(write, bytes_max) for write in writes]
+        if stored := self._coding.replaced(coded):
+            if reads := [RoutedCall(key, None) for key, result in stored.items() if result is None]:
+                await self._streams.run(topic, reads, deadline, "reading a key")
+            coded = self._coding.with_unknown_fields(coded, stored | {it.key: it.result for it in reads})
+        calls = [RoutedCall(each.key, None, each) for each in coded]
         await self._streams.run(topic, calls, deadline, "writing a key", lost)
         return [
             self._coding.outcome(write, call.key, call.result, partition_of)

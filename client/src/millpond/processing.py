@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -50,6 +51,12 @@ FAILURES_MAX: Final = 10
 """How many of a group's transactions the cluster may abort in a row before the error is raised."""
 AGAIN_SECONDS: Final = 0.5
 """The delay before work that the cluster aborted is retried."""
+CONFLICT_SECONDS_MAX: Final = 1.0
+"""The longest pause after a conflict in a table."""
+CONFLICT_STEPS: Final = 6
+"""After this many conflicts in a row, the pauses are short again. Otherwise the producer that has won, and so
+never pauses for long, would keep winning.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -91,6 +98,12 @@ def _is_transient_failure(error: BaseException | None) -> bool:
     return is_passing or (isinstance(error, MillpondError) and error.retriable)
 
 
+def _conflict_pause_s(conflicts: int, attempt_s: float) -> float:
+    """Return a random pause that lets one of the producers commit. `conflicts` counts those in a row."""
+    longest_s = attempt_s * (2 << (conflicts - 1) % CONFLICT_STEPS)
+    return random.uniform(0, min(longest_s, CONFLICT_SECONDS_MAX))  # noqa: S311 - jitter
+
+
 def _new_transaction(producer: AnyProducer) -> Transaction:
     made: Transaction = part_of(producer).transaction()
     return made
@@ -111,18 +124,23 @@ async def process_records(
     producer: AnyProducer,
     consumer: object,
     handler: Handler,
-    poll: Callable[[], Awaitable[list[Record[Any, Any]]]],
+    poll: Callable[[int], Awaitable[list[Record[Any, Any]]]],
     wait: Wait,
+    *,
+    max_records: int | None,
 ) -> None:
     """Handle what each poll returns in one transaction, until the consumer has finished or is closed."""
     if (source := find_part(consumer, ConsumerPart)) is None:
         raise InvalidConfig(key="source", reason="must be a worker, or a consumer with group=")
     await wait(partial(_bind_consumer, producer, source))
-    failures = 0
+    max_records = RECORDS_TOGETHER if max_records is None else max_records
+    now = part_of(producer).connection.loop.time
+    failures = conflicts = 0
     assignments = -1
     while not source.is_over():
         try:
-            records = await poll()
+            # A long transaction would lose to short ones for ever, so one that keeps losing shrinks.
+            records = await poll(max_records >> conflicts // 3 or min(max_records, 1))
         except ClientClosed:
             return
         if not records:
@@ -130,6 +148,7 @@ async def process_records(
         transaction = _new_transaction(producer)
         is_handling = False
         steps = steps_of(transaction)
+        began = now()
         try:
             steps.enter()
             await wait(steps.begin)
@@ -138,14 +157,19 @@ async def process_records(
                 await wait(partial(_catch_up_tables, transaction))
                 assignments = latest
             is_handling = True
+            began = now()
             for record in records:
                 await _call_handler(handler, record, transaction, wait)
             is_handling = False
             await wait(transaction.commit)
-            failures = 0
+            failures = conflicts = 0
         except BaseException as error:  # re-raised, unless a retry can help
             if not steps.is_decided:
                 await wait(steps.abort)
+            if steps.has_conflict and isinstance(error, TransactionAborted):
+                conflicts += 1
+                await wait(partial(asyncio.sleep, _conflict_pause_s(conflicts, now() - began)))
+                continue
             failures += 1
             if is_handling or failures >= FAILURES_MAX or not _is_transient_failure(error):
                 raise
@@ -244,6 +268,8 @@ class _JobCommitter:
         self._ready: deque[_Job] = deque()
         self._has_ready = asyncio.Event()
         self._is_closed = False
+        self._conflicts = 0
+        """How many transactions in a row had a conflict in a table."""
         self._tasks = Tasks("worker")
         self._tasks.start(self._commit_all(), "commits")
 
@@ -322,17 +348,32 @@ class _JobCommitter:
     async def _commit(self, jobs: list[_Job]) -> None:
         """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""
         transaction = _new_transaction(self._producer)
-        steps_of(transaction).has_consumers = False
-        async with transaction:
-            for job in [*jobs]:
-                if not await self._add_to_transaction(job, transaction):
-                    jobs.remove(job)
-                elif job.message.outcome is None:
-                    transaction.ack(job.message)
-                else:
-                    _log.warning(
-                        "message %s was acknowledged by its handler, before its commit", job.message.id
-                    )
+        steps = steps_of(transaction)
+        steps.has_consumers = False
+        began = self._loop.time()
+        try:
+            async with transaction:
+                began = self._loop.time()
+                await self._add_jobs(jobs, transaction)
+        except TransactionAborted:
+            if not steps.has_conflict:
+                raise
+            # A release uses up no attempt, and lets the worker that has won take the messages.
+            self._conflicts += 1
+            while jobs:
+                self._release_message(jobs.pop(0), 0.0)
+            await asyncio.sleep(_conflict_pause_s(self._conflicts, self._loop.time() - began))
+        else:
+            self._conflicts = 0
+
+    async def _add_jobs(self, jobs: list[_Job], transaction: Transaction) -> None:
+        for job in [*jobs]:
+            if not await self._add_to_transaction(job, transaction):
+                jobs.remove(job)
+            elif job.message.outcome is None:
+                transaction.ack(job.message)
+            else:
+                _log.warning("message %s was acknowledged by its handler, before its commit", job.message.id)
 
     async def _add_to_transaction(self, job: _Job, transaction: Transaction) -> bool:
         """Add a job's changes to the transaction, and run its handler again once if they are out of date.
@@ -388,8 +429,8 @@ class _JobCommitter:
         for job in jobs:
             self._release_message(job)
 
-    def _release_message(self, job: _Job) -> None:
-        job.message.release(AGAIN_SECONDS)
+    def _release_message(self, job: _Job, delay_s: float = AGAIN_SECONDS) -> None:
+        job.message.release(delay_s)
         job.resolve(None)
 
 

@@ -23,6 +23,7 @@ from collections.abc import (
     Mapping,
     ValuesView,
 )
+from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy
 from functools import partial
@@ -38,15 +39,27 @@ from millpond._core.producer.draft import current_draft, differs
 from millpond._core.retry import Deadline
 from millpond._core.scopes import entered
 from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with, table_key_deserializer
+from millpond._core.stored_values import (
+    Stored,
+    changed_value,
+    is_unreadable,
+    replacing,
+    value_of,
+    value_serdes,
+    values_of,
+)
 from millpond._core.table_values import TableValues
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.opening import Openable
+from millpond._table_conflicts import ConflictSearch
 from millpond._table_reader import RETRY_SECONDS, ReadAgain, TableReader
+from millpond._transactions.participant import Commit
 from millpond._transactions.parts import HasPart, part_of
-from millpond._transactions.tables import TablePart
+from millpond._transactions.tables import Conflict, TablePart
 from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion
+from millpond._transport.backup.records import Diverged
 from millpond._transport.connection import Connection
 from millpond._transport.retry import is_transient
 from millpond.producer import Producer
@@ -57,6 +70,7 @@ from millpond.wire.errors import (
     ClientClosed,
     InvalidRequest,
     MillpondError,
+    OffsetOutOfRange,
     OperationTimeout,
     Outcome,
 )
@@ -73,8 +87,10 @@ OnChange = Callable[[Any, Any], Awaitable[None] | None]
 
 ATTEMPTS_MAX: Final = 10
 """How often in a row the reading of a topic may begin, for any reason, before BrokerNotReady is raised."""
-LOADS_MAX: Final = 3
-"""The most complete readings in a row, if tombstones may have expired during each of them (rule 63)."""
+CONFLICT_SECONDS: Final = 1.0
+"""How long the next transaction waits for the table to show a conflicting record. That takes longer only
+behind a transaction that stays open.
+"""
 
 _log: Final = logging.getLogger("millpond")
 _within: Final = ContextVar[object]("millpond_on_change", default=None)
@@ -98,8 +114,10 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
 
     Create one with `Client.table`, and load it with `await` or `async with`.
 
-    Lookups are local and never contact a broker. Iteration uses a snapshot taken when it starts. A key that
-    is not hashable, or whose latest value cannot be deserialized, is logged and omitted.
+    Lookups are local and never contact a broker. Iteration uses a snapshot taken when it starts. A record
+    whose key cannot be deserialized or hashed is logged and ignored. If a value cannot be deserialized, its
+    key stays, and reading the value raises `DeserializationError` until the key is set or deleted.
+    `on_change` is not called for such a value.
 
     A transaction's changes become visible atomically, and those from the table's own client are visible as
     soon as they are committed. Inside a transaction, the table also reflects that transaction's
@@ -108,9 +126,9 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     never reverts to an older value. With a synchronous client, `on_change` can look up keys but cannot set
     them.
 
-    Keys that are removed from the topic, even by retention or trimming, are removed from the table. Loading
-    must take less time than the topic's `delete_retention_ms`, or deleted keys may remain. If the topic is
-    deleted, the table keeps its values, and `Table.set` raises `UnknownTopic`.
+    Keys that are removed from the topic, even by retention or trimming, are removed from the table. During
+    an outage, the table keeps its last values. If it can no longer follow its topic, because that was deleted
+    or the cluster was retired, every call raises that error. Open a new table then.
     """
 
     def __init__(
@@ -128,16 +146,13 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self.topic: Final = topic
         self._connection = connection
         self._on_change = on_change
-        self._deserializers: dict[str, Any] = {
-            "key_deserializer": None
+        value_serializer, value_deserializer = value_serdes(value_serializer, value_deserializer)
+        hashable: Any = (
+            None
             if key_deserializer is None
-            else _HashableKeyDeserializer(table_key_deserializer(key_serializer, key_deserializer)),
-            "value_deserializer": value_deserializer,
-        }
-        decode_key, decode_value = (
-            None if each is None else decode_with(each, name) for name, each in self._deserializers.items()
+            else _HashableKeyDeserializer(table_key_deserializer(key_serializer, key_deserializer))
         )
-        self._reading = Reading(decode_key, decode_value)
+        self._reading = Reading.of(hashable, value_deserializer)
         self._reader: TableReader | None = None
         self._changing = reentrant_lock()
         """Held while values change, so that other threads see no part of a transaction."""
@@ -166,12 +181,16 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             superseded_of=self._superseded_of,
             catch_up=lambda timeout: self.catch_up(timeout=timeout),
             take_own=self._take_own,
+            has_conflict=self._has_conflict,
+            pass_conflict=self._pass_conflict,
         )
+        self._conflict: Conflict | None = None
+        """The record that has aborted the last transaction, until the next one has waited for it."""
         self._tasks = Tasks("table")
         self._has_read = asyncio.Event()
         """Set, and then replaced, whenever more records were applied."""
         self._error: Exception | None = None
-        """Why the table has stopped following its topic, or None. It is raised to writers."""
+        """Why the table has stopped following its topic, or None. Reads and writes raise it."""
         self._call: object = None
         """A token for the call of `on_change` that the table is waiting for, or None."""
 
@@ -215,30 +234,43 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
 
     # --- reading ----------------------------------------------------------------------------------------
 
+    def _check_not_stopped(self) -> None:
+        """Raise the error that has stopped the table. One that the program has closed keeps its values."""
+        if self._error is not None and not isinstance(self._error, ClientClosed):
+            raise self._error.with_traceback(None)
+
     def __getitem__(self, key: K) -> V:
         value: V
+        if self._error is not None:
+            self._check_not_stopped()
         with self._changing:
             if not entered() or (draft := current_draft()) is None:
                 value = self._values.latest[key]
+                if type(value) is Stored:
+                    value = value_of(value)
             elif (value := draft.of(self._part).get(key, self._values.latest)) is None:
                 raise KeyError(key)
         return value
 
     def __iter__(self) -> Iterator[K]:
+        self._check_not_stopped()
         with self._changing:
             if (draft := current_draft()) is None:
                 return iter(list(self._values.latest))
-            return iter(draft.of(self._part).keys(self._values.latest, self._values.version))
+            return iter(draft.of(self._part).keys(self._values.latest))
 
     def __len__(self) -> int:
+        self._check_not_stopped()
         with self._changing:
             return len(self._values.latest if current_draft() is None else [*self.__iter__()])
 
     def __contains__(self, key: object) -> bool:
+        if self._error is not None:
+            self._check_not_stopped()
         with self._changing:
             if not entered() or (draft := current_draft()) is None:
                 return key in self._values.latest
-            return draft.of(self._part).get(key, self._values.latest) is not None
+            return draft.of(self._part).has(key, self._values.latest)
 
     def __repr__(self) -> str:
         size = f"{len(self._values.latest)} keys" if self._values.is_read else "not open"
@@ -246,9 +278,10 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
 
     def copy(self) -> dict[K, V]:
         """Return a snapshot of the table as a plain `dict`."""
+        self._check_not_stopped()
         with self._changing:
             if current_draft() is None:
-                return self._values.latest.copy()
+                return values_of(self._values.latest)
             return {key: value for key in self if (value := self.get(key)) is not None}
 
     def items(self) -> ItemsView[K, V]:
@@ -332,7 +365,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         deadline = self._connection.deadline(timeout)
         where = self._partition_of(key)
         older = self._superseded_of(key) if value is None else ()
-        send = partial(self._producer.send, self.topic, value, key=key)
+        held = self._values.latest.get(key) if self._values.is_read and isinstance(key, Hashable) else None
+        send = partial(self._producer.send, self.topic, replacing(held, value), key=key)
         ack = await send(partition=where, timeout=deadline.timeout)
         try:
             for partition, timestamp in older:
@@ -434,11 +468,49 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                 position = self._consumer.passed_to(records.partition, pending.acked_epoch)
                 self._values.apply_own(records, position)
 
+    async def _has_conflict(self, commit: Commit) -> bool:
+        """Whether another producer has written, or is writing, a key that the transaction has read."""
+        draft = commit.draft.of(self._part)
+        own = {it: batch for it, batch in commit.writes.kept.items() if it.queue.topic == self.topic}
+        topic = await self._connection.topic(self.topic, commit.deadline)
+        # Only a key that the transaction has written is sure to be in a partition with its records.
+        is_whole = (
+            self._is_kafkas or draft.listed is not None or not draft.read.keys() <= draft.changed.keys()
+        )
+        for _ in range(ATTEMPTS_MAX):
+            self._check_not_stopped()
+            reader = self._consumer
+            if reader.topic_id != topic.topic_id:
+                return True
+            search = ConflictSearch(self._connection, topic, reader, own)
+            try:
+                await search.read(commit.deadline, is_whole=is_whole)
+            except (Diverged, OffsetOutOfRange):
+                return True
+            if reader is not self._consumer:
+                continue
+            # Nothing is awaited between these two checks, so each record is seen by one of them.
+            if draft.is_stale(self._values.latest, {}):
+                return True
+            self._conflict = conflict = search.find(draft, self._values, self._decoded_key)
+            if conflict is None or not conflict.is_predecessor:
+                return conflict is not None
+            await self._pass_conflict()  # it lacks only its marker
+        return True
+
+    async def _pass_conflict(self) -> None:
+        conflict, self._conflict = self._conflict, None
+        if conflict is not None:
+            with suppress(MillpondError):
+                await self._wait_until(
+                    lambda: self._consumer.shown_to(conflict.partition) > conflict.offset,
+                    self._connection.deadline(CONFLICT_SECONDS),
+                )
+
     # --- following the topic ----------------------------------------------------------------------------
 
     async def _read_all(self) -> tuple[TableReader, TableValues]:
         """Read the topic up to its current end. Return the values, and the reader to continue with."""
-        loads = 0
         for _ in range(ATTEMPTS_MAX):
             await catch_up(self._connection, self._connection.deadline(None))
             view = await self._require_compacted_topic()
@@ -452,19 +524,14 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             except BaseException:  # of any kind, also a cancellation; re-raised
                 await reader.close()
                 raise
-            loads += 1
             kept_ms = int(view.config.get("delete_retention_ms", -1))
             # The values are right unless a compaction may have removed a tombstone that was still unread.
             if not (reader.has_met_compaction and 0 <= kept_ms <= 1000 * (time.time() - began)):
                 return reader, values
-            if loads >= LOADS_MAX:
-                why = "reading it takes longer than its delete_retention_ms"
-                _log.warning("table %s may keep deleted keys: %s", self.topic, why)
-                return reader, values
             await reader.close()
         raise BrokerNotReady(
-            reason=f"reading table {self.topic} began {ATTEMPTS_MAX} times: its log keeps being cut, "
-            "or too much waits behind a transaction"
+            reason=f"reading table {self.topic} began {ATTEMPTS_MAX} times: its log keeps being cut, too much"
+            " waits behind a transaction, or reading takes longer than its delete_retention_ms (raise that)"
         )
 
     async def _load(self, reader: TableReader, view: TopicView) -> TableValues:
@@ -486,10 +553,9 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         applied = []
         changes = list[Iterable[tuple[Any, Any]]]()
         with self._changing:
-            for read, is_readable in decoded:
+            for read in decoded:
                 applied.append(batch := values.without_superseded(read))
-                if is_readable or read.keys[0] in values.latest:
-                    changes.append(zip(batch.keys, batch.values, strict=True))
+                changes.append(zip(batch.keys, batch.values, strict=True))
                 values.apply(batch)
             values.note_shown(applied, shown_to)
             gone = [] if values.log_starts is reader.log_starts else values.drop_before(reader.log_starts)
@@ -501,30 +567,31 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             self._has_shrunk = True
             raise ReadAgain
 
-    def _decode(self, item: FetchedBatch) -> Iterator[tuple[RecordBatch[Any, Any], bool]]:
-        """Yield the parts of a batch, each with whether it could be deserialized.
+    def _decode(self, item: FetchedBatch) -> Iterator[RecordBatch[Any, Any]]:
+        """Yield the parts of a batch. A value that cannot be deserialized is replaced by its error.
 
-        A record that could not is yielded as a tombstone, so that its key does not keep an older value.
+        Raises DeserializationError if the whole batch is unreadable, because it may have any key.
         """
         for part in open_batch(item, self._reading):
             if not isinstance(part, Refused):
-                yield part, True
+                yield part
                 continue
-            _log.error("table %s lacks a key: %s", self.topic, part.error)
             record: Any = part.error.record
-            if (key := self._key_of(record)) is not None:
-                columns = [None], [record.offset], [record.timestamp]
-                yield RecordBatch(item.cursor.key, *columns, keys=[key], next_offset=part.next_offset), False
+            if record.error is not None:
+                raise part.error
+            _log.error("table %s has an unreadable record: %s", self.topic, part.error)
+            if (key := self._decoded_key(record.key)) is not None:
+                value = None if record.value is None else Stored(record.value, error=part.error)
+                columns = [value], [record.offset], [record.timestamp]
+                yield RecordBatch(item.cursor.key, *columns, keys=[key], next_offset=part.next_offset)
 
-    def _key_of(self, record: Any) -> Any:
-        """Return the key of a record that could not be deserialized, or None."""
-        deserializer = self._deserializers["key_deserializer"]
-        key = getattr(record, "key", None)
-        if key is None or deserializer is None:
+    def _decoded_key(self, key: bytes | None) -> Any:
+        """Return a record's key as the table holds it, or None if it cannot be deserialized."""
+        if key is None or self._reading.decode_key is None:
             return key
         try:
-            return decode_with(deserializer, "key_deserializer")(key, SerdeContext(self.topic, "key"))
-        except Exception:  # this may be why the record was refused
+            return self._reading.decode_key(key, SerdeContext(self.topic, "key"))
+        except Exception:  # the program's function may raise anything
             return None
 
     async def _follow(self) -> None:
@@ -535,7 +602,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                     await self._apply_step(self._consumer, self._values, self._on_change)
                 except ReadAgain:
                     await self._reload()
-            except Exception as error:  # any error stops the table, and is raised to later writers
+            except Exception as error:  # any error stops the table, and is raised by later calls
                 if self._error is None:
                     if not isinstance(error, ClientClosed):  # the client may close the reader first
                         _log.error("table %s is no longer updated: %r", self.topic, error)
@@ -560,7 +627,6 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self._own_meanwhile = None
         with self._changing:
             self._reader, self._values = found
-            self._values.version += old.version + 1
             self._take_own(own)
         self._wake_read_waiters()
         await before.close()
@@ -572,10 +638,12 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
 
     async def _call_on_change(self, changes: Iterable[tuple[Any, Any]], on_change: OnChange) -> None:
         for key, value in changes:
+            if is_unreadable(value):
+                continue
             self._call = object()
             _within.set(self._call)
             try:
-                told = on_change(key, value)
+                told = on_change(key, changed_value(value))
                 if told is not None and inspect.isawaitable(told):
                     await told
             except (Exception, asyncio.CancelledError) as error:  # the table goes on after any error

@@ -9,7 +9,7 @@ import pytest
 
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond.client import Client
-from millpond.errors import InvalidConfig, InvalidRecord, InvalidRequest
+from millpond.errors import InvalidConfig, InvalidRecord, InvalidRequest, UnknownTopic
 from tests.support.waiting import until
 
 COMPACT = {"cleanup_policy": "compact", "delete_retention_ms": 0}
@@ -57,6 +57,23 @@ async def test_a_topic_that_forgets_is_no_table(client: Client, millpond_topic: 
         await client.admin.alter_topic(millpond_topic, partitions=3)
     with pytest.raises(InvalidConfig, match="cannot go back"):
         await client.admin.alter_topic(millpond_topic, unset=["cleanup_policy"])
+
+
+async def test_a_table_whose_topic_is_deleted_raises(client: Client, millpond_topic: str) -> None:
+    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
+    async with client.table(millpond_topic) as table:
+        await table.set(b"k", b"1")
+        await client.admin.delete_topic(millpond_topic)
+        await until(lambda: table._error is not None)
+        for read in (
+            lambda: table.get(b"k"),
+            lambda: b"k" in table,
+            table.__len__,
+            table.__iter__,
+            table.copy,
+        ):
+            with pytest.raises(UnknownTopic):
+                read()
 
 
 async def test_a_table_begins_anew_after_records_were_lost(client: Client, millpond_topic: str) -> None:

@@ -25,7 +25,7 @@ async def test_a_table_has_what_its_own_program_has_committed(client, names, way
         client.producer(transactional_id=f"{names.name}-slow") as slow,
     ):
         async with slow.transaction():
-            await slow.send(names.table, b"-1", key=b"n")
+            await slow.send(names.table, b"-1", key=b"other")
             for _ in range(20):
                 async with producer.transaction() as transaction:
                     if way == "set":

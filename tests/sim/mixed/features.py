@@ -160,6 +160,7 @@ def _ledger(context: RunContext) -> None:
     _start_pool(context, "teller", ledger.Teller, 1, 2)
     _start_pool(context, "auditor", ledger.Auditor, 1)
     ledger.BankBackupTaker(context)
+    _start_pool(context, "usher", ledger.Usher, 0, 3)
 
 
 def _idempotency(context: RunContext) -> None:
@@ -221,7 +222,9 @@ FEATURES: Final = (
     Feature("pause", needs=("queues",)),
     Feature("priorities", _priorities),
     Feature("cron", CronClient),
-    Feature("ledger", _ledger, lambda context: context.own_topics.update(ledger.TOPICS)),
+    Feature(
+        "ledger", _ledger, lambda context: context.own_topics.update(ledger.TOPICS | ledger.COUNTING_TOPICS)
+    ),
     Feature(
         "backlogs", _backlogs, lambda context: context.own_topics.update({backlogs.TOPIC: {"partitions": 1}})
     ),

@@ -1,9 +1,10 @@
-"""A small bank on topics of its own, which is judged by its books instead of the model (rules 60 to 63).
+"""A small bank on topics of its own, which is judged by its books instead of the model (rules 60 to 64).
 
 Tellers move money between accounts, and close some. The same transactions write a receipt for each order of a
 group and each job of a queue.
 
     wrong-sum       the balances add up to 0: in a table at every change, up to the end, and after a restore
+    lost-update     a count that several programs raise in `process` grows with each of its records (rule 64)
     restored-twice, restored-never
                     in a new cluster that has a complete snapshot, each order and job has one receipt, or is
                     still to be done
@@ -24,15 +25,20 @@ from tests.sim.cluster.run import HEAL_SECONDS, START_SECONDS
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.mixed.admins import MemoryStore
-from tests.sim.mixed.context import SESSION_SECONDS, Program, RunContext
+from tests.sim.mixed.context import POLL_SECONDS, SESSION_SECONDS, Program, RunContext
 from tests.sim.mixed.readers import RETRIES
-from tests.sim.mixed.transactors import TIMEOUT_SECONDS
+from tests.sim.mixed.transactors import TIMEOUT_SECONDS, _end
 from tests.sim.mixed.watch import UNWATCHED
 
 BALANCES, ORDERS, JOBS, RECEIPTS = (UNWATCHED + name for name in ("balances", "orders", "jobs", "receipts"))
 TOPICS: Final[dict[str, dict[str, Any]]] = {
     BALANCES: {"partitions": 3, "config": {"cleanup_policy": "compact", "delete_retention_ms": 0}},
     **{name: {"partitions": 1} for name in (ORDERS, JOBS, RECEIPTS)},
+}
+VISITS, COUNTS = UNWATCHED + "visits", UNWATCHED + "counts"
+COUNTING_TOPICS: Final[dict[str, dict[str, Any]]] = {
+    VISITS: {"partitions": 2},
+    COUNTS: {"partitions": 2, "config": {"cleanup_policy": "compact"}},
 }
 ACCOUNTS: Final = 3
 """That a teller has open."""
@@ -134,6 +140,42 @@ class Auditor(Program):
         if reader is table._consumer:
             reader.resume()
         await table.catch_up()
+
+
+class Usher(Program):
+    """It counts visits in a table that it shares with the others, as a member of a group or as a worker."""
+
+    async def once(self, client: Client) -> None:
+        async with client.producer() as plain:
+            await plain.send_many(VISITS, [b"%d" % (number % 3) for number in range(INPUTS)])
+        source: Any = (
+            client.consumer(VISITS, group="ushers", stop="end", session_timeout=SESSION_SECONDS)
+            if self.chance("counts in a group", 0.5)
+            else client.worker(VISITS, group="doormen", stop="end", concurrency=4, retries=RETRIES)
+        )
+        async with (
+            client.producer(transactional_id=self.name, transaction_timeout=TIMEOUT_SECONDS) as producer,
+            client.table(COUNTS, value_serializer=lambda n: b"%d" % n, value_deserializer=int) as counts,
+            source,
+        ):
+
+            async def count_visit(visit: Any, transaction: Any) -> None:
+                self.world.count("visits")
+                transaction.set(counts, visit.value, counts.get(visit.value, 0) + 1)
+                await asyncio.sleep(self.random.uniform(0.0, 0.02))
+
+            processing = asyncio.create_task(producer.process(source, count_visit))
+            try:
+                while self.goes_on and not processing.done():
+                    await asyncio.wait((processing,), timeout=POLL_SECONDS)
+            finally:
+                await _end(processing)
+        latest: dict[bytes, int] = {}
+        for record in await _read(client, COUNTS):
+            if int(record.value) <= latest.get(record.key, 0):
+                raise Anomaly("lost-update", f"{record} follows the count {latest[record.key]}")
+            latest[record.key] = int(record.value)
+        await self.rest(self.knob("usher rests", 0.5))
 
 
 class BankBackupTaker(Program):

@@ -21,6 +21,7 @@ from millpond._core.consumer.whole import EndSearch
 from millpond._core.held_batches import HeldBatches
 from millpond._core.scopes import Scope
 from millpond._core.table_values import TableValues
+from millpond._table_conflicts import ConflictSearch
 from millpond._transport.admin import topics as topic_calls
 from millpond._transport.admin.offsets import list_offsets
 from millpond._transport.backup import calls as backup_calls
@@ -756,7 +757,14 @@ def _only_note_starts(self: TableValues, log_starts: Any) -> list[Any]:
 
 
 _bank = partial(
-    scenario, "ledger", writers=0, tellers=2, teller_rests=0.0, teller_hesitates=0.0, opens_the_table_again=0
+    scenario,
+    "ledger",
+    writers=0,
+    ushers=0,
+    tellers=2,
+    teller_rests=0.0,
+    teller_hesitates=0.0,
+    opens_the_table_again=0,
 )
 WHOLENESS: Final = (
     Mutant(
@@ -778,6 +786,12 @@ WHOLENESS: Final = (
             teller_rests=0.3,
             then=auditors_are_far_from_one_broker,
         ),
+    ),
+    Mutant(
+        "a commit ignores records that its table does not show yet (rule 64)",
+        ("lost-update",),
+        ((ConflictSearch, "find", _nothing),),
+        _bank(seconds=3, tellers=0, auditors=0, ushers=3),
     ),
     Mutant(
         "a table shows each partition as it comes (rule 62)",

@@ -58,7 +58,7 @@ STANDBY: Final = (
         "a promotion installs no states of queues (rule M4)",
         ("restored-twice",),
         ((restoring, "set_progress", _nothing),),
-        promotion("ledger", writers=0, teller_rests=0.1),
+        promotion("ledger", writers=0, ushers=0, teller_rests=0.1),
     ),
     Mutant(
         "due messages are not held for a moment (rule 60)",

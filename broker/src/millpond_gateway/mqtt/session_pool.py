@@ -17,13 +17,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence, Sized
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
 import millpond
 from millpond import Ack
-from millpond.errors import BrokerNotReady, Forbidden, MillpondError, RecordTooLarge
+from millpond.errors import (
+    BrokerNotReady,
+    Forbidden,
+    MillpondError,
+    RecordTooLarge,
+    UnknownTopic,
+)
 from millpond.gateways import Login
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.errors import answer_for_error
@@ -116,6 +122,7 @@ class SessionPool:
         """How many calls of `_send_heartbeat` there have been since a heartbeat was last stored."""
         self._said: bytes = b""
         """The heartbeat that was last stored. Emptying it makes the next call store one."""
+        self._tables: tuple[Sized, ...] = ()
         self._is_open = False
         self._is_ending = False
         self._stopping = asyncio.Event()
@@ -134,6 +141,7 @@ class SessionPool:
         )
         async with AsyncExitStack() as stack:
             table, retained = await self._open_tables(client, stack)
+            self._tables = table, retained
             await self._retained.load(retained)
             self.sessions = Sessions(table, self._peers, self._log, self.publish_will, self._background)
             self._store = MessageStore(
@@ -311,6 +319,11 @@ class SessionPool:
         while True:
             await asyncio.sleep(BEAT_SECONDS)
             self._has_others = self._peers.may_have_others
+            try:
+                for table in self._tables:
+                    len(table)
+            except UnknownTopic as error:  # a transient error restarts the pool, which creates the topic
+                raise BrokerNotReady(reason=str(error)) from error
             try:
                 await self._send_heartbeat()
                 if self._peers.rank(self._loop.time()) == 0 and self._may("write", RETAINED):

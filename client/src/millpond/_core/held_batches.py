@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from millpond._core.backup.transactions import Transaction
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.whole import may_hide_transaction, transaction_of
+from millpond.wire.batch import Batch
 from millpond.wire.header import BatchHeader
 from millpond.wire.record import TopicPartition
 
@@ -69,6 +70,10 @@ class HeldBatches:
     def first_offset(self, key: TopicPartition) -> int | None:
         """Return the first offset that is held in a partition, if any."""
         return self._held[key][0].item.start if key in self._held else None
+
+    def batches(self, key: TopicPartition) -> list[Batch]:
+        """Return the batches that are held in a partition."""
+        return [each.item.batch for each in self._held.get(key, ())]
 
     def hold(self, item: FetchedBatch, now: float) -> bool:
         """Take a partition's next batch, unless it can be shown at once. Return whether it is held."""

@@ -21,7 +21,7 @@ class _UnopenedValues(dict[Any, Any]):
     def _raise_not_open(self, *_: object) -> NoReturn:
         raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
 
-    __getitem__ = __contains__ = __iter__ = __len__ = copy = _raise_not_open
+    __getitem__ = __contains__ = __iter__ = __len__ = copy = get = _raise_not_open
 
 
 class TableValues:
@@ -37,8 +37,6 @@ class TableValues:
         """
         self.latest: dict[Any, Any] = {} if is_read else _UnopenedValues()
         self.is_read = is_read
-        self.version = 0
-        """Grows with each change."""
         self._ahead: dict[Any, tuple[int, int]] = {}
         """The partition and offset of the program's own writes that it has not read back yet, by key. Older
         records must not undo them.
@@ -68,6 +66,12 @@ class TableValues:
     def superseded_of(self, key: Any) -> list[tuple[int, int]]:
         """Return the other partitions that have a key, each with the timestamp of its last record there."""
         return list(self._superseded.get(key, {}).items())
+
+    def has_applied(self, key: Any, partition: int, offset: int) -> bool:
+        """Whether a record that the reader has not shown yet, or a later one of its key, was applied."""
+        ahead = self._ahead.get(key)
+        is_own = ahead is not None and ahead[0] == partition and ahead[1] >= offset
+        return is_own or self._early.of(partition).get(key, -1) >= offset
 
     def track_newest(self, key: Any, partition: int, timestamp: int) -> bool:
         """Record a key's latest write. Return False if another partition has a later record with that key."""
@@ -138,7 +142,6 @@ class TableValues:
         """Apply records that were read."""
         keys = batch.keys
         values = batch.values
-        self.version += 1
         # None is tested by identity and not with `in`, because values may be arrays, which compare in their
         # own way.
         if not (self._ahead or any(value is None for value in values) or any(key is None for key in keys)):
@@ -156,6 +159,8 @@ class TableValues:
             if offset < ahead[1]:
                 return
             del self._ahead[key]
+            if offset == ahead[1]:
+                return  # the same object stays, so that a transaction which has read it sees no change
         self._store_at(key, value, partition, offset)
 
     def apply_own(self, batch: RecordBatch[Any, Any], position: int) -> None:
@@ -163,13 +168,10 @@ class TableValues:
         The table does not wait for the reader, because another producer's open transaction can hold that back
         for long.
         """
-        early = self._early.of(batch.partition)
         for index, (key, value, offset) in enumerate(
             zip(batch.keys, batch.values, batch.offsets, strict=True)
         ):
-            ahead = self._ahead.get(key)
-            is_overwritten = ahead is not None and ahead[0] == batch.partition and ahead[1] > offset
-            is_overwritten |= early.get(key, -1) >= offset
+            is_overwritten = self.has_applied(key, batch.partition, offset)
             is_new = offset >= position and not is_overwritten and index not in batch.errors
             if is_new and self.track_newest(key, batch.partition, batch.timestamps[index]):
                 self._ahead[key] = batch.partition, offset
@@ -181,7 +183,6 @@ class TableValues:
         self._store(key, value)
 
     def _store(self, key: Any, value: Any) -> None:
-        self.version += 1
         if value is None:
             self.latest.pop(key, None)
         elif key is not None:

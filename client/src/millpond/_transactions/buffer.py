@@ -82,12 +82,10 @@ class Buffer:
         """
         drafts = other.draft.tables.values()
         for draft in drafts:
-            table: TablePart = draft.table
-            now = table.values()
-            if draft.is_stale(now.latest, now.version, self.draft.of(draft.table).changed):
+            if draft.is_stale(draft.table.values().latest, self.draft.of(draft.table).changed):
                 return False
         for draft in drafts:
-            self.draft.of(draft.table).changed.update(draft.changed)
+            self.draft.of(draft.table).absorb(draft, draft.table.values().latest)
         self.calls += other.calls
         self.unordered += other.unordered
         return True

@@ -1,7 +1,8 @@
 """Begins, commits and aborts a transaction, and tells its participants.
 
 A commit first passes the buffered changes to the producer: records, then tables, then consumers' offsets.
-Then it asks the coordinator to commit. Any failure on the way aborts.
+It checks that the table keys it has read are unchanged, and asks the coordinator to commit.
+Any failure on the way aborts.
 
 `transaction.py` wraps a `Steps`, and `_transport/producer/transactional.py` talks to the brokers.
 """
@@ -25,6 +26,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     Outcome,
     ProducerFenced,
+    TransactionAborted,
 )
 
 _CANCELLED: Final = OperationTimeout(what="a commit that was cancelled", timeout=0.0)
@@ -43,6 +45,8 @@ class Steps(Buffer):
         """Whether the program has called `commit` or `abort`."""
         self.has_consumers = True
         """Whether the transaction covers the records that the caller's consumers have returned."""
+        self.has_conflict = False
+        """Whether the commit has failed because another producer changed a key that was read (rule 64)."""
         self._timeout = timeout
         self._writes: TransactionWrites | None = None
         """What the transaction has written to brokers. None until it has begun."""
@@ -104,15 +108,41 @@ class Steps(Buffer):
         for table in self.tables():
             table.follow(commit.writes)
         try:
+            for draft in [*self.draft.tables.values()]:
+                # Records that are certain to be aborted would only make other transactions conflict.
+                if draft.changed and draft.is_stale(draft.table.values().latest, {}):
+                    raise self._conflict_in(draft.table, commit.writes)
             await self._write_calls(commit.deadline)
             for table in self.tables():
                 await table.stage(commit)
+            updated = self._send_updates(commit.writes)
             if self.has_consumers:  # offsets come last: a consumer may close while records are written
                 check_not_stranded(self.transactional, commit.writes)
                 for offsets in self._offsets():
                     await offsets.stage(commit)
+            for table in updated:
+                await self.producer.pipeline.flush(self.producer.connection.left_s(commit.deadline))
+                if commit.writes.error is None and await table.has_conflict(commit):
+                    raise self._conflict_in(table, commit.writes)
         except MillpondError as error:
             commit.writes.failed(error)
+
+    def _send_updates(self, writes: TransactionWrites) -> list[TablePart]:
+        """Return the tables that the transaction has both read and written. Their records are sent now, so
+        that they travel while the offsets do.
+        """
+        read = [each.table for each in self.draft.tables.values() if each.read or each.listed is not None]
+        unsettled = self.producer.pipeline.send_without_linger() if read else []
+        written = {batch.queue.topic for batch in (*unsettled, *writes.kept)} & writes.followed
+        return [table for table in read if table.topic in written]
+
+    def _conflict_in(self, table: TablePart, writes: TransactionWrites) -> TransactionAborted:
+        self.has_conflict = True
+        writes.reason = (
+            f"another producer has written a key that it read from table {table.topic!r}."
+            " Run the transaction again, or use `producer.process`, which does so"
+        )
+        return TransactionAborted(transactional_id=self.transactional.id, reason=writes.reason)
 
     def may_abort(self) -> bool:
         """Whether there is something to abort: the program has not ended the transaction, or it is still open

@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.stored_values import replacing
 from millpond._core.table_values import TableValues
 from millpond._transactions.participant import Commit, Participant
 from millpond._transactions.parts import Encoders, HasPart
@@ -21,6 +22,15 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import (
     MillpondError,
 )
+
+
+class Conflict(NamedTuple):
+    """Another transaction's or producer's record of a key that a transaction has read."""
+
+    partition: int
+    offset: int
+    is_predecessor: bool
+    """Whether it is from an earlier transaction with the same transactional id. That one has ended."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -41,6 +51,10 @@ class TablePart(Participant):
     catch_up: Callable[[float | None], Awaitable[None]]
     take_own: Callable[[Mapping[PendingBatch, Batch]], None]
     """Applies the batches that this program has just committed, without waiting to read them back."""
+    has_conflict: Callable[[Commit], Awaitable[bool]]
+    """Returns whether the transaction's reads are out of date. Its records must be acknowledged (rule 64)."""
+    pass_conflict: Callable[[], Awaitable[None]]
+    """Waits briefly until the table shows the last conflict, because a retry before that would fail too."""
     doubts: int = 0
     """How many of this program's commits to the topic had an unknown outcome."""
     doubts_settled: int = 0
@@ -61,6 +75,7 @@ class TablePart(Participant):
         # An earlier commit may have changed the topic without the table's knowledge. Read that first.
         if self.doubts > self.doubts_settled:
             await self.catch_up(timeout)
+        await self.pass_conflict()
 
     async def stage(self, commit: Commit) -> None:
         producer, _, draft, deadline = commit
@@ -70,7 +85,8 @@ class TablePart(Participant):
         by_hash = partial(_partition_by_key, await producer.connection.topic(self.topic, deadline))
         for key, value in changed.items():
             where = self.partition_of(key)
-            await write(value=value, key=key, partition=by_hash if where is None else where)
+            update = replacing(self.values().latest.get(key), value)
+            await write(value=update, key=key, partition=by_hash if where is None else where)
             for partition, timestamp in self.superseded_of(key) if value is None else ():
                 await write(value=None, key=key, partition=partition, timestamp=timestamp)
 

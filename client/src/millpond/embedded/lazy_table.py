@@ -241,6 +241,10 @@ class LazyTable(Generic[Key, Value]):
 
     def _write(self, writes: list[Write[Key, Value]], deadline: Deadline) -> list[int | MillpondError]:
         coded = [self._coding.write(write, self._record_bytes_max) for write in writes]
+        if stored := self._coding.replaced(coded):
+            if unread := [key for key, result in stored.items() if result is None]:
+                stored.update(zip(unread, self._call(lambda: self._keys.read(unread, deadline)), strict=True))
+            coded = self._coding.with_unknown_fields(coded, stored)
         results = self._call(lambda: self._keys.write(coded, deadline))
         return [
             self._coding.outcome(write, each.key, result, self._keys.partition_of)

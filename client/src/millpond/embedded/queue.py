@@ -31,6 +31,7 @@ from millpond._core.queue_messages import (
 )
 from millpond._core.schedule_times import when_of
 from millpond._core.serdes import Deserializer, Key, Serializer, Value, table_key_deserializer
+from millpond._core.stored_values import value_serdes
 from millpond._runner.polling import check_on_bad_record
 from millpond.embedded._consumer import Consumer
 from millpond.embedded._places import TOPIC
@@ -456,6 +457,7 @@ class Queue:
         if lazy:
             check_lazy_options(key_deserializer=key_deserializer, on_change=on_change)
             return self._lazy_table(Coding(TOPIC, key_serializer, value_serializer, value_deserializer))
+        value_serializer, value_deserializer = value_serdes(value_serializer, value_deserializer)
         return Table(
             self._store.data,
             self._store.arrivals,

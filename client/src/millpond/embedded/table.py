@@ -7,7 +7,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Hashable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from operator import ge
 from types import TracebackType
@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, Self
 from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
+from millpond._core.stored_values import Stored, changed_value, is_unreadable, replacing, value_of, values_of
 from millpond.embedded._places import TOPIC
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals
@@ -71,7 +72,7 @@ class Table(Mapping[Key, Value]):
             for field, serializer in (("key", key_serializer), ("value", value_serializer))
             if serializer is not None
         }
-        self._values: dict[Key, Value] = {}
+        self._values: dict[Key, Any] = {}
         self._positions = [partition.bounds()[0] for partition in partitions]
         self._starts = list(self._positions)
         """For each partition, the log start as of the last check for removed keys. No value is from an
@@ -98,21 +99,34 @@ class Table(Mapping[Key, Value]):
 
     # --- reading --------------------------------------------------------------------------------------
 
+    def _check_not_stopped(self) -> None:
+        """Raise the error that has stopped the table. One that the program has closed keeps its values."""
+        if self._error is not None and not isinstance(self._error, ClientClosed):
+            raise self._error.with_traceback(None)
+
     def __getitem__(self, key: Key) -> Value:
-        return self._values[key]
+        if self._error is not None:
+            self._check_not_stopped()
+        value = self._values[key]
+        return value_of(value) if type(value) is Stored else value  # type: ignore[no-any-return]  # the program's type
 
     def __iter__(self) -> Iterator[Key]:
+        self._check_not_stopped()
         return iter(list(self._values))
 
     def __len__(self) -> int:
+        self._check_not_stopped()
         return len(self._values)
 
     def __contains__(self, key: object) -> bool:
+        if self._error is not None:
+            self._check_not_stopped()
         return key in self._values
 
     def copy(self) -> dict[Key, Value]:
         """Return a copy of the current contents as a plain `dict`."""
-        return self._values.copy()
+        self._check_not_stopped()
+        return values_of(self._values)
 
     def items(self) -> ItemsView[Key, Value]:
         """Return a snapshot of the current `(key, value)` pairs."""
@@ -182,7 +196,8 @@ class Table(Mapping[Key, Value]):
             raise TypeError("a key of a table cannot be None")
         if self._error is not None:
             raise self._error
-        number, offset = self._produce(self._serialized("key", key), self._serialized("value", value))
+        update = replacing(self._values.get(key) if isinstance(key, Hashable) else None, value)
+        number, offset = self._produce(self._serialized("key", key), self._serialized("value", update))
         if threading.current_thread() is not self._thread:
             self._wait_until(lambda: self._positions[number] > offset, deadline)
 
@@ -292,7 +307,7 @@ class Table(Mapping[Key, Value]):
             self._applied.notify_all()
 
     def _apply(self, record: RawRecord) -> None:
-        """Apply a record. A key that cannot be used, or whose value cannot be read, is left out."""
+        """Apply a record. An unusable key is left out, and an unreadable value is kept as its error."""
         try:
             key = deserialize_record(record, self._reading._replace(decode_value=None)).key
             hash(key)
@@ -302,8 +317,8 @@ class Table(Mapping[Key, Value]):
         try:
             value = deserialize_record(record, self._reading._replace(decode_key=None)).value
         except DeserializationError as error:
-            _logger.warning("the table leaves out key %r: %s", key, error)
-            value = None
+            _logger.warning("the table cannot read the value of key %r: %s", key, error)
+            value = Stored(record.value or b"", error=error)
         self._store(key, value)
 
     def _store(self, key: Any, value: Any) -> None:
@@ -311,9 +326,9 @@ class Table(Mapping[Key, Value]):
             self._values.pop(key, None)
         else:
             self._values[key] = value
-        if self._on_change is not None:
+        if self._on_change is not None and not is_unreadable(value):
             try:
-                self._on_change(key, value)
+                self._on_change(key, changed_value(value))
             except Exception:  # the program's callback may raise anything; the table goes on
                 _logger.exception("on_change failed for key %r", key)
 

@@ -30,7 +30,7 @@ from millpond._transport.producer.send_many import header_column_of
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
 from millpond._transport.socket_pool import WAIT_SECONDS
-from millpond.processing import RECORDS_TOGETHER, Handler, blocking, process_records, run_here
+from millpond.processing import Handler, blocking, process_records, run_here
 from millpond.requests import reply_reader
 from millpond.schedules import Scheduled
 from millpond.sync.closing import Closing
@@ -665,7 +665,10 @@ class Producer(Closing, Generic[K, V]):
 
         With a worker, up to `concurrency` handlers run at a time, and those that are ready to commit share a
         transaction. An exception fails only that message, as in `Worker.run`. The worker's `time_limit`
-        includes the commit. A handler runs again if a table value that it read changes before the commit.
+        includes the commit.
+
+        If another producer writes a key that the handler has read, in a table that the transaction changes,
+        the handler runs again. This counts neither as an abort by the cluster nor as a message's attempt.
 
         Args:
             source: A group consumer or a worker.
@@ -688,11 +691,15 @@ class Producer(Closing, Generic[K, V]):
             source._run(lambda: self._inner.process(inner, handler, max_records=max_records))  # noqa: SLF001 - as above
             return
 
-        async def poll() -> list[Any]:
-            return source.poll(RECORDS_TOGETHER if max_records is None else max_records)
+        async def poll(count: int) -> list[Any]:
+            return source.poll(count)
 
         consumer = getattr(source, "_inner", None)
-        run_here(process_records(self._inner, consumer, handler, poll, blocking(self._thread.run)))
+        run_here(
+            process_records(
+                self._inner, consumer, handler, poll, blocking(self._thread.run), max_records=max_records
+            )
+        )
 
     def room(self, timeout: Duration | None = None) -> None:
         """Wait until the buffer has space for the record that last raised `BufferFull`.

@@ -25,8 +25,9 @@ class Table(Closing, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     Create one with `Client.table`. It is thread-safe.
 
     Lookups run in the calling thread, never contact a broker, and block only while changes are being applied.
-    Iteration uses a snapshot taken when it starts. A key that is not hashable, or whose latest value cannot
-    be deserialized, is logged and omitted.
+    Iteration uses a snapshot taken when it starts. A record whose key cannot be deserialized or hashed is
+    logged and ignored. If a value cannot be deserialized, its key stays, and reading the value raises
+    `DeserializationError` until the key is set or deleted. `on_change` is not called for such a value.
 
     A transaction's changes become visible atomically, and those from the table's own client are visible as
     soon as they are committed. Inside a transaction, the table also reflects that transaction's
@@ -34,9 +35,9 @@ class Table(Closing, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     read past an open transaction. Overlapping transactions may reach `on_change` out of order, but a key
     never reverts to an older value. `on_change` can look up keys but cannot set them.
 
-    Keys that are removed from the topic, even by retention or trimming, are removed from the table. Loading
-    must take less time than the topic's `delete_retention_ms`, or deleted keys may remain. If the topic is
-    deleted, the table keeps its values, and `Table.set` raises `UnknownTopic`.
+    Keys that are removed from the topic, even by retention or trimming, are removed from the table. During
+    an outage, the table keeps its last values. If it can no longer follow its topic, because that was deleted
+    or the cluster was retired, every call raises that error. Open a new table then.
     """
 
     def __init__(self, inner: asyncio_table.Table[K, V], thread: LoopThread) -> None:

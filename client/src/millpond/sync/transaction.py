@@ -195,7 +195,8 @@ class Transaction:
         transaction then raise the error too, and must be reopened.
 
         Raises:
-            TransactionAborted: A record was not written, or the transaction was open for too long.
+            TransactionAborted: A record was not written, the transaction was open for too long, or another
+                producer wrote a key that it read from a table that it changes.
             ProducerFenced: Another producer has taken over the transactional ID.
             OperationTimeout: The cluster did not respond in time.
 

@@ -67,12 +67,18 @@ class Generations:
                 await table.set(_key(group), value)
         except MillpondError as error:
             self._warn(f"the generations of Kafka groups cannot be stored in {GENERATIONS!r}: {error}")
-            return not (error.retriable and self._table is not None and _key(group) in self._table)
+            return not (error.retriable and self._may_have(group))
         return True
+
+    def _may_have(self, group: str) -> bool:
+        try:
+            return self._table is not None and _key(group) in self._table
+        except MillpondError:  # the table has stopped
+            return True
 
     async def forget(self, group: str) -> None:
         """Delete the generation of a group whose members have gone."""
-        if self._table is not None and _key(group) in self._table:
+        if self._may_have(group):
             with suppress(MillpondError):  # the group's next generation replaces the value anyway
                 async with self._opened() as table:
                     await table.delete(_key(group))

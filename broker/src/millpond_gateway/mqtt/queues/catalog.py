@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 import millpond
-from millpond.errors import Forbidden, InvalidRequest, MillpondError, UnknownTopic
+from millpond.errors import DeserializationError, Forbidden, InvalidRequest, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.names import parse_address, topic_of
 from millpond_gateway.mqtt.queues.settings import DEFAULTS, Settings, StoredSettings
@@ -137,7 +137,10 @@ class Catalog:
     def _follow_table(self) -> None:
         """Copy the settings and bindings from the table, and clear the cache."""
         if self._table is not None:
-            self._settings = dict(self._table.items())
+            self._settings = {}
+            for topic in self._table:
+                with suppress(DeserializationError):  # the table has logged it, and other queues keep working
+                    self._settings[topic] = self._table[topic]
             self._bound = tuple(
                 (each, topic) for topic, settings in sorted(self._settings.items()) for each in settings.binds
             )

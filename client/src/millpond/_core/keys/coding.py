@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.keys.entries import Entry, Write, checked_version
 from millpond._core.serdes import Deserializer, Encode, SerdeContext, Serializer, decode_with, encode_with
+from millpond._core.stored_values import ValueSerde, may_have_fields, value_serdes
 from millpond.wire.durations import ttl_ms
 from millpond.wire.errors import DeserializationError, MillpondError, RecordTooLarge, VersionConflict
 from millpond.wire.keys import ABSENT, KeyOutcome, KeyResult, KeyWrite
@@ -47,6 +48,9 @@ class Coding(Generic[K, V]):
             key_serializer is None and value_serializer is None and value_deserializer is None
         )
         """Whether the table has no serializers."""
+        self._serde = value_serdes(value_serializer, value_deserializer)[0]
+        self._last_read: tuple[bytes, KeyResult] | None = None
+        """The key that was read last, with its result. It saves an update from reading the key again."""
         self._of_key = SerdeContext(topic, "key")
         self._of_value = SerdeContext(topic, "value")
 
@@ -77,6 +81,32 @@ class Coding(Generic[K, V]):
             key, value, write.if_version, 0 if write.ttl is None else ttl_ms(write.ttl), None, self._need
         )
 
+    def replaced(self, writes: Iterable[KeyWrite]) -> dict[bytes, KeyResult | None]:
+        """Return the keys whose stored values `with_unknown_fields` needs, with None for those to be read."""
+        if not isinstance(self._serde, ValueSerde):
+            return {}
+        key, last = self._last_read or (None, None)
+        return {
+            it.key: last if it.key == key and last is not None and last.version == it.if_version else None
+            for it in writes
+            if it.if_version and it.value and may_have_fields(it.value)
+        }
+
+    def with_unknown_fields(
+        self, writes: Sequence[KeyWrite], stored: Mapping[bytes, KeyResult | None]
+    ) -> list[KeyWrite]:
+        """Add to each write the fields that the deserializer drops from the version that it replaces."""
+        kept = []
+        for write in writes:
+            if (old := stored.get(write.key)) is not None and old.error is not None:
+                raise old.error
+            if old is not None and write.value and old.version == write.if_version != ABSENT:
+                value = self._serde.with_unknown_fields(write.value, old.value, self._of_value)
+                kept.append(write._replace(value=value))
+            else:
+                kept.append(write)
+        return kept
+
     def entry(self, key: bytes, result: KeyResult, partition_of: PartitionOf) -> Entry[V] | None:
         """Return the entry that a result describes. Raises its error, and DeserializationError."""
         if result.error is not None:
@@ -85,6 +115,7 @@ class Coding(Generic[K, V]):
             return None
         value: Any = result.value
         if self._decode is not None:
+            self._last_read = key, result
             try:
                 value = self._decode(value, self._of_value)
             except Exception as error:  # the program's function may raise anything

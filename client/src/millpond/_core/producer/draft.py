@@ -11,6 +11,7 @@ from copy import deepcopy
 from typing import Any, TypeVar
 
 from millpond._core.scopes import Scope, entered
+from millpond._core.stored_values import value_of
 
 T = TypeVar("T")
 
@@ -26,10 +27,10 @@ class TableDraft:
         self.changed: dict[Any, Any] = {}
         """The new value of each key that the transaction has set or deleted."""
         self._below = below
-        self._read: dict[Any, Any] = {}
-        """The value that each key had when it was first looked up."""
-        self._read_all_at: int | None = None
-        """The version of the table when its keys were first listed."""
+        self.read: dict[Any, Any] = {}
+        """What the table held for each key when it was first looked up."""
+        self.listed: set[Any] | None = None
+        """The keys that the table had when they were first listed."""
         self._copies: dict[Any, tuple[Any, Any]] = {}
         """By key: the value that was last read, and the copy of it that the program got. The program gets the
         same copy again until the value is replaced.
@@ -43,38 +44,54 @@ class TableDraft:
         """
         if key in self.changed:
             return copied(self.changed[key])
-        try:
-            value = self._below[key] if key in self._below else values[key]
-        except KeyError:
-            value = None
-        self._read.setdefault(key, value)
+        value = self._look_up(key, values)
         if (cached := self._copies.get(key)) is not None:
             original, copy = cached
             if original is value:
                 return copy
-        copy = copied(value)
+        copy = copied(value_of(value))
         self._copies[key] = value, copy
         return copy
 
-    def keys(self, values: dict[Any, Any], version: int) -> list[Any]:
-        """Return all keys that have a value for the transaction. `values` and `version` are the table's."""
-        if self._read_all_at is None:
-            self._read_all_at = version
-        visible = {**values.copy(), **self._below, **self.changed}
-        return [key for key, value in visible.items() if value is not None]
+    def has(self, key: Any, values: Mapping[Any, Any]) -> bool:
+        """Whether a key has a value for the transaction, even an unreadable one."""
+        return (self.changed[key] if key in self.changed else self._look_up(key, values)) is not None
 
-    def is_stale(self, values: Mapping[Any, Any], version: int, changed: Mapping[Any, Any]) -> bool:
+    def _look_up(self, key: Any, values: Mapping[Any, Any]) -> Any:
+        value = self._below[key] if key in self._below else values.get(key)
+        self.read.setdefault(key, value)
+        return value
+
+    def keys(self, values: dict[Any, Any]) -> list[Any]:
+        """Return all keys that have a value for the transaction. `values` are the table's own."""
+        if self.listed is None:
+            self.listed = set(_keys(values, self._below))
+        return _keys(values, self._below, self.changed)
+
+    def is_stale(self, values: dict[Any, Any], changed: Mapping[Any, Any]) -> bool:
         """Whether the transaction has read something that is out of date.
 
-        Its reads are compared with the table's current `values` and `version`, and with `changed`: the
-        changes that would precede it in the commit. Once the keys were listed, any change that the listing
-        has not seen counts.
+        Its reads are compared with the table's current `values`, and with `changed`: the changes that would
+        precede it in the commit.
         """
-        has_unseen_changes = bool(changed) and changed is not self._below
-        has_listed_keys = self._read_all_at is not None
-        if has_listed_keys and (has_unseen_changes or self._read_all_at != version):
+        if self.listed is not None and self.listed != set(_keys(values, changed)):
             return True
-        return any(differs(value, changed.get(key, values.get(key))) for key, value in self._read.items())
+        return any(differs(value, changed.get(key, values.get(key))) for key, value in [*self.read.items()])
+
+    def absorb(self, later: TableDraft, values: dict[Any, Any]) -> None:
+        """Add the reads and changes of a draft that is not stale. `values` are the table's own."""
+        if later.listed is not None:
+            self.keys(values)
+        for key in later.read.keys() - self.changed.keys():
+            self.read.setdefault(key, later.read[key])
+        self.changed.update(later.changed)
+
+
+def _keys(values: dict[Any, Any], *changes: Mapping[Any, Any]) -> list[Any]:
+    visible = values.copy()
+    for each in changes:
+        visible.update(each)
+    return [key for key, value in visible.items() if value is not None]
 
 
 class Draft(Scope):
