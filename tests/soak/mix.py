@@ -173,7 +173,7 @@ class Mix:
     async def _read(self, client: Client, stay_seconds: float) -> None:
         """A member of a consumer group, which leaves now and then."""
         while not self._stopping.is_set():
-            async with client.consumer(EVENTS, group=GROUP) as consumer:
+            async with client.consumer(EVENTS, group=GROUP, on_gap="warn") as consumer:
                 leave_at = asyncio.get_running_loop().time() + stay_seconds
                 while not self._stopping.is_set() and asyncio.get_running_loop().time() < leave_at:
                     self.counts["read"] += len(await consumer.poll(timeout=0.5))

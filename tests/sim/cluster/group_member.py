@@ -57,6 +57,7 @@ class MemberProcess(SdkProcess):
                 async with client.consumer(
                     pattern=knobs.pattern,
                     group=GROUP,
+                    on_gap="warn",
                     commit=knobs.commit,
                     commit_interval=knobs.commit_interval,
                     assignor=knobs.assignor,

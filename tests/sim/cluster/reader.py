@@ -62,7 +62,9 @@ class ReaderProcess(SdkProcess):
         while not self.stopping:
             buffer_bytes = self.random.choice((500, 8 << 10, 1 << 20))
             try:
-                self._consumer = await client.consumer(*self._topics, buffer_bytes=buffer_bytes)
+                self._consumer = await client.consumer(
+                    *self._topics, on_gap="warn", buffer_bytes=buffer_bytes
+                )
             except MillpondError:
                 await self.back_off()
                 continue

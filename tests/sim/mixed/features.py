@@ -25,11 +25,13 @@ from tests.sim.mixed import (
     balancing,
     catch_up,
     from_files,
+    gaps,
     idempotency,
     ledger,
     orders,
     receivers,
     standby,
+    time_ranges,
     tunnels,
 )
 from tests.sim.mixed.context import Program, ProgramPool, RunContext
@@ -60,6 +62,8 @@ TASKS_FIRST_SEED: Final = 1000
 STANDBY_FIRST_SEED: Final = 100_000
 NOT_WITH_STANDBY: Final = frozenset({"tunnels", "balancing", "catch-up"})
 """These know only one cluster."""
+LATER_READERS: Final = frozenset({"gaps", "time ranges"})
+"""Not drawn in the seeds of the quick tests, or in runs with a standby."""
 USUAL_WITH_STANDBY: Final = ("transactions", "groups", "schedules", "compaction", "letters")
 """These have state that a moment has to catch, so runs with a standby often have them."""
 
@@ -238,6 +242,8 @@ FEATURES: Final = (
     Feature("tasks", orders.begin),
     Feature("standby", standby.begin, standby.shape),
     Feature("catch-up", catch_up.begin, lambda context: context.own_topics.update(catch_up.TOPICS)),
+    Feature("gaps", gaps.begin),
+    Feature("time ranges", time_ranges.begin, lambda context: context.own_topics.update(time_ranges.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
@@ -249,13 +255,16 @@ def drawn(seed: int) -> frozenset[str]:
     chosen = whole(name for name in NAMES if random.random() < SHARES.get(name, share))
     if seed < STANDBY_FIRST_SEED:
         chosen -= {"standby"}
-    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks", "catch-up"}
+    if "standby" in chosen:
+        chosen -= LATER_READERS
+    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks", "catch-up", *LATER_READERS}
 
 
 def drawn_with_standby(seed: int) -> tuple[str, ...]:
     """A standby, the bank or tasks, and a few other features."""
     random = Random(f"features {seed}")
-    others = [name for name in NAMES if name not in {*NOT_WITH_STANDBY, "standby", "ledger", "tasks"}]
+    left_out = {*NOT_WITH_STANDBY, *LATER_READERS, "standby", "ledger", "tasks"}
+    others = [name for name in NAMES if name not in left_out]
     usual = [name for name in USUAL_WITH_STANDBY if random.random() < 0.35]
     return ("standby", random.choice(("ledger", "tasks")), *usual, *random.sample(others, 2))
 

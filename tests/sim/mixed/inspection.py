@@ -67,7 +67,7 @@ class Inspector(Program):
             pass  # which makes the group
         await client.admin.reset_offsets(group, topic.name, to="beginning")
         for found in (await client.admin.describe_group(group)).offsets:
-            log = topic.logs[found.partition]
+            log = self.model.living(found.topic)[0].logs[found.partition]
             left = [entry for entry in _visible(log) if entry.offset >= log.start]
             # The offsets that a log skips after it has lost its end count as lag (`replication/gaps.py`).
             counts_gap = len(left) + OFFSETS_AHEAD <= found.lag_records <= log.end - log.start
@@ -100,7 +100,8 @@ class Inspector(Program):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(member())
             tasks.create_task(member())
-        judge_read("short-read", group, [entry for log in topic.logs for entry in _visible(log)], got)
+        logs = [log for each in self.model.with_priorities(topic) for log in each.logs]
+        judge_read("short-read", group, [entry for log in logs for entry in _visible(log)], got)
 
     async def _look_at_compacted(self, client: Client, topic: Topic) -> None:
         erases_within_ms = topic.image.config.compaction_lag_ms_max

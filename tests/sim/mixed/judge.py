@@ -16,7 +16,7 @@ Writes and transactions:
 
 Groups and queues:
 
-    skipped, job-lost   each record is done, unless it was removed
+    skipped, job-lost   each record is done, whatever its priority, unless it was removed
     processed-twice, job-twice
                         and by one committed transaction at most
     silent-gap          a group that wants to hear of removed records does
@@ -43,7 +43,8 @@ balances, and restores to a new cluster, are in `ledger`; order, turns, rates an
 What a run that loses committed records has to keep is in `losses`, and what a promoted standby has in
 `promoted`.
 
-Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
+Programs name what they see themselves: see `transactors`, `readers`, `gaps`, `time_ranges` and
+`inspection`.
 """
 
 from __future__ import annotations
@@ -161,7 +162,7 @@ def _is_due(model: Model, write: Write) -> bool:
 
 def _undone(model: Model, subscription: Subscription) -> Iterator[Anomaly]:
     for topic in model.living():
-        named = topic.main if subscription.is_queue else topic
+        named = topic.main
         if named.name not in subscription.topics or named.is_deleted:
             continue
         if subscription.is_queue and named.is_compacted and subscription.name not in named.image.queues:
@@ -216,6 +217,8 @@ def _missed(model: Model, subscription: Subscription, entry: Entry) -> str | Non
         return None
     if entry.offset >= log.start:
         return "job-lost" if subscription.is_queue else "skipped"
+    if subscription.passes_trims and entry.offset < log.asked_trim:
+        return None
     is_owed = (
         subscription.hears_of_gaps and entry.at > subscription.began_at and log.topic.restored_from is None
     )

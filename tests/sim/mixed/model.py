@@ -169,6 +169,10 @@ class Log:
     """Whether it has lost anything that was committed, be it only a marker."""
     restored_to: float = inf
     """Where a loss has cut what a restore had written."""
+    asked_trim: int = 0
+    """The furthest that an operator has asked to trim it."""
+    trimmed_starts: set[int] = field(default_factory=set)
+    """The starts that it got while its leader knew of a recorded trim up to there (rule G11)."""
 
     def __repr__(self) -> str:
         return f"{self.topic}-{self.number}"
@@ -239,7 +243,7 @@ class Topic:
 
     @property
     def main(self) -> Topic:
-        """The topic that workers name to get its messages."""
+        """The topic that readers and workers name to get its records."""
         return self.owner or self
 
     @property
@@ -279,6 +283,8 @@ class Subscription:
     is_transactional: bool
     starts_at_end: bool = False
     hears_of_gaps: bool = False
+    passes_trims: bool = False
+    """Whether it does not hear of the gaps that an operator has made."""
     began_at: float = inf
     """From when on the cluster is known to have stored where it began."""
     done: dict[Entry, list[Act]] = field(default_factory=dict)
@@ -342,6 +348,10 @@ class Model:
     def living(self, name: str | None = None) -> list[Topic]:
         """The topics that exist, or that of this name."""
         return [each for each in self.topics.values() if not each.is_deleted and name in (None, each.name)]
+
+    def with_priorities(self, topic: Topic) -> list[Topic]:
+        """The existing topics that a reader of this one gets."""
+        return [each for each in self.living() if topic in (each, each.owner)]
 
     def act(self, who: str, *, is_transaction: bool = False) -> Act:
         """A program begins one."""

@@ -68,6 +68,7 @@ from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.loss_mutants import LOSSES
 from tests.sim.mixed.path_mutants import PATHS
 from tests.sim.mixed.planting import Mutant, around
+from tests.sim.mixed.reading_mutants import READING
 from tests.sim.mixed.scenarios import (
     Scenario,
     a_disk_is_slow,
@@ -923,5 +924,6 @@ MUTANTS: Final = (
     *QUEUES,
     *SETTINGS,
     *PATHS,
+    *READING,
     *STANDBY,
 )

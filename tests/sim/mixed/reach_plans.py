@@ -28,7 +28,7 @@ _LIKELY: Final = (
     (replace(_plan(), loss=losses.POWER), {"topic setting flush"}),
     (replace(_plan(), loss=losses.UNCLEAN), {"topic setting unclean_election"}),
     (_plan("balancing"), {"method AdminService/Balance", "command SetBalancing"}),
-    (_plan("trimming"), {"method AdminService/TrimTopic"}),
+    (_plan("trimming"), {"method AdminService/TrimTopic", "command RecordTrim"}),
     (_plan("deletion"), {"method AdminService/DeleteTopic", "command DeleteTopic"}),
     (_plan("growth"), {"command AddPartitions", "topic setting has_grown"}),
     (

@@ -5,18 +5,20 @@ tables.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from millpond._core.consumer.fetcher import OnGap
 from millpond.client import Client
 from millpond.consumer import Consumer
 from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
-from millpond.wire.record import TopicPartition
+from millpond.wire.record import Record, TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import POLL_SECONDS, SESSION_SECONDS, Phase, Program, RunContext
 from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, judge_trimmed
-from tests.sim.mixed.model import Entry, Subscription, Told, Topic
+from tests.sim.mixed.model import Entry, Log, Subscription, Told, Topic
 from tests.sim.mixed.writers import Writing
 
 RETRIES: Final = (0.1,) * 30
@@ -54,12 +56,13 @@ class Member(Subscriber):
 
     async def once(self, client: Client) -> None:
         subscription = self.subscription
+        on_gap: OnGap = "raise" if subscription.hears_of_gaps else "warn"
         if self.may_work(subscription):
             async with client.consumer(
                 *subscription.topics,
                 group=subscription.name,
                 start="end" if subscription.starts_at_end else "beginning",
-                on_gap="raise" if subscription.hears_of_gaps else "warn",
+                on_gap=None if subscription.passes_trims else on_gap,
                 commit="manual" if self._commits_each else "auto",
                 commit_interval=0.3,
                 session_timeout=SESSION_SECONDS,
@@ -86,7 +89,7 @@ class Member(Subscriber):
             try:
                 records = await consumer.poll(20, POLL_SECONDS)
             except OffsetOutOfRange as gap:
-                await self._pass_over(consumer, gap)
+                await self._pass_over(consumer, gap, self._judged(consumer, gap))
                 continue
             for record, entry in [(record, self.given(record, consumer)) for record in records]:
                 await self.do(entry)
@@ -97,19 +100,23 @@ class Member(Subscriber):
 
     async def _note_beginning(self, consumer: Consumer[Any, Any]) -> None:
         """A member that has read all partitions has committed: the cluster knows where the group began."""
-        topics = [topic for topic in self.model.living() if topic.name in self.subscription.topics]
+        topics = [topic for topic in self.model.living() if topic.main.name in self.subscription.topics]
         wanted = {(topic.name, log.number) for topic in topics for log in topic.logs}
         if self.subscription.began_at > self.model.now() and wanted == set(consumer.assignment):
             await consumer.commit()
             self.subscription.began_at = min(self.subscription.began_at, self.model.now())
 
-    async def _pass_over(self, consumer: Consumer[Any, Any], gap: OffsetOutOfRange) -> None:
+    def _judged(self, consumer: Consumer[Any, Any], gap: OffsetOutOfRange) -> Log:
+        """Judge a gap, and return its log."""
         cursor = consumer._fetcher.cursors.get(TopicPartition(gap.topic, gap.partition))
         if cursor is None or gap.offset >= gap.log_start:
             raise gap
         log = self.model.topics[cursor.topic_id].logs[gap.partition]
         judge_gap(self.subscription, log, range(gap.offset, gap.log_start))
         self.world.count("gaps")
+        return log
+
+    async def _pass_over(self, consumer: Consumer[Any, Any], gap: OffsetOutOfRange, _log: Log, /) -> None:
         await consumer.seek(gap.topic, gap.partition, offset=gap.log_start)
 
 
@@ -141,24 +148,35 @@ class QueueWorker(Subscriber):
             await self.do(entry)
 
 
-async def report(program: Program, client: Client, topic: Topic) -> None:
-    """Read a topic up to its end, as `millpond consume` does. Raises Anomaly."""
+async def report(
+    program: Program,
+    client: Client,
+    topic: Topic,
+    is_owed: Callable[[Entry], bool] = lambda _entry: True,
+    **bounds: Any,
+) -> dict[Entry, Record[Any, Any]]:
+    """Read a topic with its priorities, up to its end or within `bounds`. Raises Anomaly."""
     began_at = program.model.now()
-    promised, got = acknowledged(topic, began_at), set[Entry]()
+    promised = [it for each in program.model.with_priorities(topic) for it in acknowledged(each, began_at)]
+    got: dict[Entry, Record[Any, Any]] = {}
     async with client.consumer(
-        topic.name, stop="end", buffer_bytes=program.knob("buffer", 2000, 1 << 20)
+        topic.name,
+        on_gap="warn",
+        buffer_bytes=program.knob("buffer", 2000, 1 << 20),
+        **{"stop": "end"} | bounds,
     ) as made:
         async for record in made:
             entry = program.given(record, made)
             if entry in got:
                 raise Anomaly("duplicate", f"{program.name} is given {entry} again")
-            got.add(entry)
+            got[entry] = record
             if program.context.phase is Phase.BUSY and program.chance("dawdles", 0.03):
                 await asyncio.sleep(0.5)
     if not topic.is_deleted:
-        owed = [entry for entry in promised if not _was_replaced_by_lost(entry, began_at)]
+        owed = [entry for entry in promised if is_owed(entry) and not _was_replaced_by_lost(entry, began_at)]
         judge_read("short-read", program.name, owed, got)
         program.world.count("reports")
+    return got
 
 
 def _was_replaced_by_lost(entry: Entry, since: float) -> bool:

@@ -59,7 +59,7 @@ class Transactor(Writing):
     Its consumer's offsets get into a transaction in one of these ways.
 
     bound   the consumer is bound to the producer
-    first   by `commit_offsets` at the start, after one poll, with a consumer that would commit by itself
+    first   by `commit_offsets` at the start, after one poll
     last    by `commit_offsets` at the end, as in programs that come from Kafka
     """
 
@@ -129,11 +129,15 @@ class Transactor(Writing):
         if self._group is not None:
             options: dict[str, Any] = {
                 "bound": {"producer": producer},
-                "first": {"commit_interval": 0.2},
+                "first": {"commit": "manual"},
                 "last": {"commit": "manual"},
             }[self._offsets]
             consumer = client.consumer(
-                *self._group.topics, group=self._group.name, session_timeout=SESSION_SECONDS, **options
+                *self._group.topics,
+                group=self._group.name,
+                session_timeout=SESSION_SECONDS,
+                on_gap="warn",
+                **options,
             )
             tools.consumer = await enter(consumer)
         return tools

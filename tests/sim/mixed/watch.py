@@ -121,7 +121,7 @@ class Watch:
     def _allow_trims(self, topic: Topic) -> None:
         is_free = topic.image.config.retention_bytes is not None or topic.restored_from is not None
         for log in topic.logs:
-            asked = self._asked_to_trim.get((topic.name, log.number), 0)
+            asked = log.asked_trim = self._asked_to_trim.get((topic.name, log.number), 0)
             self._invariants.trimmed[topic.id, log.number] = ANYWHERE if is_free else asked
 
     # --- topics -----------------------------------------------------------------------------------------
@@ -190,6 +190,9 @@ class Watch:
                 self._take(log, batch)
         if stored.log_start > log.start:
             self._begins_later(log, stored.log_start, batches)
+            known = host.broker._feed.image.topics.get(topic.id) if host.broker else None
+            if known is not None and log.start <= known.trimmed_to.get(log.number, 0):
+                log.trimmed_starts.add(log.start)
 
     def _take_returned(self, log: Log, partition: Partition, appended_from: int) -> None:
         """Take the lost records that are committed again, since a replica that had kept them leads now."""
