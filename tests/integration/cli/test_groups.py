@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
 import millpond.sync
 from tests.support.cli import Cli
 
@@ -48,13 +46,13 @@ def test_a_group_is_listed_moved_and_deleted(cli: Cli) -> None:
     assert "--group excludes --partition" in cli.refusal(*both, status=2)
 
 
-def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli, caplog) -> None:
+def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli) -> None:
     topic = cli.topic()
     reset = ("group", "reset-offsets", topic, "--topic", topic, "--to")
     with millpond.sync.connect(cli.bootstrap) as client, client.producer() as producer:
         for priority in ("normal", "high"):
             producer.send(topic, b"read", priority=priority)
-        with client.consumer(topic, f"{topic}.high", group=topic, commit="manual") as consumer:
+        with client.consumer(topic, group=topic, commit="manual") as consumer:
             next(consumer), next(consumer)
             consumer.commit()
             producer.send(topic, b"unread")
@@ -67,7 +65,4 @@ def test_a_reset_rejects_mistakes_and_says_what_it_leaves(cli: Cli, caplog) -> N
         assert "is in the future" in cli.refusal(*reset, "2200-01-01", status=2)
         assert "is a work queue" in cli.refusal(*reset[:2], "mailers", *reset[3:], "end")
         assert [each.committed for each in client.admin.describe_group(topic).offsets] == [1, 1]
-        assert b"repeat with" not in preview.stderr
         assert b"has no offsets in" in cli.run(*reset[:4], cli.topic(), "--to", "end").stderr
-        client.admin.reset_offsets(topic, topic, to=datetime(2200, 1, 1, tzinfo=UTC))
-        assert "is in the future" in caplog.text

@@ -112,6 +112,20 @@ def test_a_reset_to_the_end_skips_no_more_than_its_preview_said(console, gateway
     assert sum(each.lag_records for each in client.admin.describe_group(group.name).offsets) == 1
 
 
+def test_a_reset_shows_and_moves_the_priorities_too(console, gateway, client, group):
+    gateway.ok("DELETE", group.member)
+    gateway.ok("POST", f"/v1/topics/{group.topic}/messages", {"value": "urgent", "priority": "high"})
+    page = console.open(group.view)
+    button(page, "Reset offsets").click()
+    dialog(page).get_by_label("Move to").select_option("End")
+    expect(dialog(page)).to_contain_text("skip 4 records")
+    for name in (group.topic, f"{group.topic}.high"):
+        expect(dialog(page)).to_contain_text(f"{name}-0")
+    button(dialog(page), "Reset").click()
+    expect(dialog(page)).to_have_count(0)
+    assert {each.lag_records for each in client.admin.describe_group(group.name).offsets} == {0}
+
+
 def test_a_reader_can_neither_reset_nor_delete(console, gateway, group):
     gateway.ok("DELETE", group.member)
     page = console.open(group.view, token=console.token(*READER))

@@ -86,7 +86,13 @@ READING: Final = (
         ("skipped",),
         (around(group_consumer, "subscribed", _without_a_pattern),),
         scenario(
-            "groups", "priorities", seconds=4, starts_at_the_end=True, stays=20.0, prioritizer_rests=2.0
+            "groups",
+            "priorities",
+            seconds=4,
+            starts_at_the_end=True,
+            stays=0.5,
+            stays_away=3.0,
+            prioritizer_rests=2.0,
         ),
     ),
     Mutant(
