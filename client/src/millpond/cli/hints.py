@@ -124,6 +124,9 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
         return str(error)
     if isinstance(error, errors.OffsetOutOfRange) and (time := time_resembling(error.offset)):
         hint = f"if you mean a time, write {time}"
+    elif isinstance(error, errors.OffsetOutOfRange) and error.remedy:
+        ends_in_command = "run: millpond " in error.remedy
+        return f"{error}{_connect_flags(_current_hint_context()) if ends_in_command else ''}"
     if isinstance(error, errors.Forbidden) and error.operation == "describe":
         hint += " {principal} view {resource}"  # no rule names `describe`
     given = _current_hint_context()
