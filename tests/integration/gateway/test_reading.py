@@ -54,14 +54,18 @@ def test_a_member_gets_all_priorities_and_a_reset_covers_them(gateway: Gateway, 
 def test_a_member_continues_after_a_trim_and_stops_at_expired_messages(
     gateway: Gateway, cluster: LocalCluster, topic: str
 ):
+    def finish_one_and_leave() -> str:
+        member = join(gateway, topic)
+        value = finish_one(gateway, member)
+        gateway.ok("DELETE", member)
+        return value
+
     for value in ("read", "trimmed", "kept", "expired"):
         send(gateway, topic, value)
-    assert finish_one(gateway, member := join(gateway, topic)) == "read"
-    gateway.ok("DELETE", member)
+    assert finish_one_and_leave() == "read"
     with cluster.sync_client() as client:
         client.admin.trim_topic(topic, before=2)
-    assert finish_one(gateway, member := join(gateway, topic)) == "kept"
-    gateway.ok("DELETE", member)
+    assert finish_one_and_leave() == "kept"
 
     expire_all(cluster.bootstrap, topic)
     send(gateway, topic, "later")
@@ -71,8 +75,7 @@ def test_a_member_continues_after_a_trim_and_stops_at_expired_messages(
     gateway.ok("DELETE", member)
     assert committed(gateway, topic) == {topic: 3}
     gateway.ok("POST", f"/v1/groups/{topic}/offsets", {"topic": topic, "shift": 0})
-    assert finish_one(gateway, member := join(gateway, topic)) == "later"
-    gateway.ok("DELETE", member)
+    assert finish_one_and_leave() == "later"
 
 
 def test_a_stream_has_all_priorities_and_continues_in_each(gateway: Gateway, topic: str):

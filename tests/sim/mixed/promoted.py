@@ -316,5 +316,6 @@ async def _pending_places(client: Client, topic: str, group: str) -> set[tuple[i
 
 
 async def _read(client: Client, topic: str) -> list[Any]:
+    """Return a topic's own records. Its priority topics are judged under their names."""
     async with client.consumer(topic, stop="end") as consumer:
-        return [record async for record in consumer]
+        return [record async for record in consumer if record.topic == topic]

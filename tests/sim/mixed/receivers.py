@@ -182,7 +182,11 @@ class Receiver(Program):
             else:
                 self._expect(False, "stale-setting", "a record exceeds record_bytes_max")
         async with client.consumer(TOPIC, stop="end") as consumer:
-            stamps = {(each.partition, each.offset): each.timestamp async for each in consumer}
+            stamps = {
+                (each.partition, each.offset): each.timestamp
+                async for each in consumer
+                if each.topic == TOPIC
+            }
         found = [stamps[ack.partition, ack.offset] for ack in (before, after)]
         self._expect(found[0] == 1 < found[1], "stale-setting", f"the timestamps are {found}")
 

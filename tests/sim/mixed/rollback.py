@@ -144,7 +144,11 @@ class Rollback(Program):
             if config["restoring"] != "0":  # no moment has it
                 continue
             async with client.consumer(listed.name, stop="end") as consumer:
-                records = {(it.partition, it.offset): (it.key, it.value) async for it in consumer}
+                records = {
+                    (it.partition, it.offset): (it.key, it.value)
+                    async for it in consumer
+                    if it.topic == listed.name
+                }
             partitions = (await client.admin.describe_topic(listed.name)).partitions
             keeps_all = config.get("cleanup_policy", "delete") == "delete" and not may_lose_records(config)
             bounds = [range(each.log_start, each.high_watermark) for each in partitions]
