@@ -11,7 +11,8 @@ from itertools import accumulate
 from operator import sub
 from typing import Final
 
-from millpond.wire.batch import Batch, decode_times
+from millpond.wire.batch import Batch, unpacked_body
+from millpond.wire.columns import decode_times
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes
 from millpond_broker.storage.files import Files
@@ -40,13 +41,13 @@ class TimeScan:
             for stored in scan(self._file.open(), position, self._size_bytes):
                 header = stored.batch.header
                 if header.record_count:
-                    times = _timestamps(stored.batch)
-                    ordered = sorted(times)
-                    if ordered != times:
-                        lateness_ms = max(lateness_ms, *map(sub, accumulate(times, max), times))
-                    lateness_ms = max(lateness_ms, latest_ms - ordered[0])
-                    earliest_ms = min(earliest_ms, ordered[0])
-                    latest_ms = max(latest_ms, ordered[-1])
+                    base_ms, deltas = _timestamps(stored.batch)
+                    ordered = sorted(deltas)
+                    if ordered != deltas:
+                        lateness_ms = max(lateness_ms, *map(sub, accumulate(deltas, max), deltas))
+                    lateness_ms = max(lateness_ms, latest_ms - base_ms - ordered[0])
+                    earliest_ms = min(earliest_ms, base_ms + ordered[0])
+                    latest_ms = max(latest_ms, base_ms + ordered[-1])
                 position, next_offset = stored.end_position, header.next_offset
                 if position >= step_end:
                     break
@@ -60,12 +61,12 @@ class TimeScan:
         return self._after is not None
 
 
-def _timestamps(batch: Batch) -> list[int]:
-    """Return the timestamps of a batch's records, or only one if the header says that all are equal."""
+def _timestamps(batch: Batch) -> tuple[int, list[int]]:
+    """Return a time, and each record's distance from it. If all are equal, there is only one distance."""
     header = batch.header
     if header.attributes & Attributes.LOG_APPEND_TIME:
-        return [header.max_timestamp]
+        return header.max_timestamp, [0]
     if not header.attributes & Attributes.TIMESTAMP_DELTAS:
-        return [header.base_timestamp]
-    timestamps, _offsets = decode_times(batch)
-    return list(timestamps)
+        return header.base_timestamp, [0]
+    deltas, _offsets = decode_times(header.attributes, header.record_count, unpacked_body(batch))
+    return header.base_timestamp, list(deltas or [0])

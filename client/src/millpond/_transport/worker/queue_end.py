@@ -20,6 +20,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.whole_ends import Questions, find_whole_ends
 from millpond._transport.worker.streams import QUEUES
 from millpond.v1 import queues_pb2 as pb
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import Forbidden, MillpondError
 from millpond.wire.record import TopicPartition
 
@@ -98,7 +99,7 @@ class QueueEnd:
     async def _count_unsettled(
         self, topic_id: bytes, partition: int, end: int | None
     ) -> _UnsettledCounts | None:
-        """Return the numbers of ready and leased messages before `end`, or None if no leader answers."""
+        """Return the numbers of ready and leased messages before `end`, or None if they are unknown."""
         connection = self._connection
         topic = next((topic for topic in connection.view.topics.values() if topic.topic_id == topic_id), None)
         if topic is None:
@@ -113,6 +114,8 @@ class QueueEnd:
             if error.retriable or error.refresh_metadata:
                 return None
             raise
+        if end is not None and topic.name.endswith(DEAD_LETTERS) and not answer.begun:
+            return None  # dead letters count as ready only once this worker has subscribed (rule Q10)
         return _UnsettledCounts(answer.ready, answer.leased)
 
 
