@@ -44,7 +44,7 @@ from millpond._core.consumer.member import (
 from millpond._core.consumer.options import check_group, checked_group_durations
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.subscription import assign, subscribed
-from millpond._core.mistaken_times import checked_offset
+from millpond._core.mistaken_times import check_not_future, checked_offset
 from millpond._core.retry import Deadline
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, HasPart, part_of
@@ -69,6 +69,7 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.record import Record, TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 __all__ = ["GroupConsumer"]
 
@@ -812,9 +813,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownPartition: The topic has no such partition.
-            InvalidRequest: This consumer does not read the partition.
+            InvalidRequest: This consumer does not read the partition, or the time is in the future.
         """
         self._check()
+        if (timestamp := where.get("timestamp")) is not None:
+            check_not_future(milliseconds(timestamp), time.time())
         offset = where.get("offset")
         if offset is not None:
             offset = checked_offset(offset, "offset")

@@ -55,6 +55,9 @@ async def test_a_group_continues_at_an_offset_a_time_or_an_end_of_the_log(
             await reset(topic, topic, to=time)
     with pytest.raises(InvalidRequest):
         await reset(topic, topic, to=datetime.now(UTC) + timedelta(hours=1))
+    async with client.consumer(topic, group=topic) as consumer:
+        with pytest.raises(InvalidRequest):
+            await consumer.seek(topic, 0, timestamp=datetime.now(UTC) + timedelta(hours=1))
     assert await read_to_the_end(client, topic) == [9]
     with pytest.raises(UnknownPartition):
         await reset(topic, topic, to=1, partitions=[1])

@@ -8,6 +8,8 @@ from datetime import UTC, datetime
 from numbers import Real
 from typing import Final, cast
 
+from millpond.wire.errors import InvalidRequest
+
 _SECONDS: Final = range(1_100_000_000, 2**31 - 1)
 """The years 2004 to 2038. This leaves out the numbers that programs use for "the end": 10**9, 2**31 - 1."""
 _CLOCK_SKEW_SECONDS: Final = 60
@@ -46,3 +48,12 @@ def time_resembling(offset: int) -> str | None:
 def is_future(position: object, now: datetime) -> bool:
     """Whether a position is a time that is further ahead than clock skew explains."""
     return isinstance(position, datetime) and position.timestamp() > now.timestamp() + _CLOCK_SKEW_SECONDS
+
+
+def check_not_future(time_ms: int, now_s: float) -> None:
+    """Raise InvalidRequest for a time in the future: a group that moved there would skip its backlog."""
+    if (ahead_s := time_ms / 1000 - now_s) > _CLOCK_SKEW_SECONDS:
+        raise InvalidRequest(
+            reason=f"the time is {ahead_s / 60:,.0f} minutes in the future, so the group was not moved; check"
+            " its time zone, or move to 'end' to skip all records"
+        )

@@ -7,13 +7,13 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
-from millpond._core.mistaken_times import checked_offset, is_future, time_resembling
+from millpond._core.mistaken_times import check_not_future, checked_offset, time_resembling
 from millpond._core.queue_topics import with_priorities
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
@@ -254,9 +254,9 @@ class GroupAdmin:
             raise ValueError(f"the position must be 'beginning', 'end', an offset or a time, not {to!r}")
         if not isinstance(to, str | datetime | None):
             to = "end" if to == math.inf else checked_offset(to, "to")
-        if is_future(to, datetime.fromtimestamp(time.time(), UTC)):
-            reason = f"{to} is in the future, so nothing was changed; to skip all records, reset to 'end'"
-            raise InvalidRequest(reason=reason)
+        timestamp = milliseconds(to, "to") if isinstance(to, datetime) else None
+        if timestamp is not None:
+            check_not_future(timestamp, time.time())
         if is_reserved_name(topic):
             raise InvalidRequest(reason=f"groups do not read {topic}, which is internal")
         deadline = self._connection.deadline(timeout)
@@ -279,7 +279,6 @@ class GroupAdmin:
             for each in found.offsets
             if each.topic_id in names
         }
-        timestamp = milliseconds(to, "to") if isinstance(to, datetime) else None
         questions = {
             TopicPartition(name, number): OffsetQuestion(each, number, timestamp)
             for name, each in views.items()
