@@ -440,7 +440,7 @@ async def test_a_group_that_has_skipped_a_gap_does_not_hear_of_it_again_after_a_
     assert await read_as_group(client, on_gap="raise") == new
 
 
-def test_a_position_after_a_gap_that_a_follower_has_told_has_the_epoch_of_that_offset(monkeypatch):
+def test_a_position_after_a_gap_at_a_follower_has_the_epoch_of_that_offset(monkeypatch):
     def a_follower(view, key, _rack):
         partition = view.topics[key.topic].partitions[key.partition]
         return next((each for each in partition.isr if each != partition.leader), None)
@@ -452,13 +452,14 @@ def test_a_position_after_a_gap_that_a_follower_has_told_has_the_epoch_of_that_o
             assert len(await consumer.poll(timeout=5)) == 3
             await client.admin.drain(state_of(world, "jobs").leader)
             await consumer.poll(timeout=40)
+            cursor = consumer._fetcher.cursors[JOBS]
+            assert cursor.follows
             consumer.pause(JOBS)
             await send(client, "deleted", 4)
             await client.admin.trim_topic("jobs", before="end")
             consumer.resume(JOBS)
             assert not await consumer.poll(timeout=3)
-            cursor = consumer._fetcher.cursors[JOBS]
-            assert (cursor.follows, consumer.records_skipped) == (True, 4)
+            assert (cursor.follows, consumer.records_skipped) == (False, 4), "the leader knows of the trim"
             assert cursor.read_epoch == state_of(world, "jobs").leader_epoch > 0
 
     monkeypatch.setattr("millpond._core.consumer.fetcher.nearest", a_follower)

@@ -152,7 +152,7 @@ async def alter_dead_letter_retention(client):
 
 @row("alter_topic", MAIN | PRIORITY)
 async def add_partitions(client):
-    await client.admin.alter_topic("jobs", partitions=2)
+    await client.admin.alter_topic("jobs", partitions=2, reorder_keys=True)
     assert await delivered(client) == READY | DELAYED
     return await topics_where(client, lambda it: len(it.partitions) == 2)
 
@@ -198,11 +198,11 @@ async def trim_dead_letters(client):
 @row("compact_topic", {"normal done"})
 async def compact(client):
     await client.admin.delete_queue(*QUEUE)
-    await client.admin.alter_topic("jobs", config={"cleanup_policy": "compact"})
-    assert await topics_where(client, lambda it: it.config["cleanup_policy"] == "compact") == MAIN | PRIORITY
     async with client.producer() as producer:
         for priority in PRIORITIES:
             await producer.send("jobs", b"new", key=f"{priority} done".encode(), priority=priority)
+    await client.admin.alter_topic("jobs", config={"cleanup_policy": "compact"})
+    assert await topics_where(client, lambda it: it.config["cleanup_policy"] == "compact") == MAIN | PRIORITY
     await client.admin.compact_topic("jobs")
     return STORED - await read(client, "jobs", "jobs.high")
 
@@ -239,13 +239,13 @@ async def delete_dead_letter_topic(client):
 # --- readers --------------------------------------------------------------------------------------------
 
 
-@row("", NORMAL | {"normal delayed"})
+@row("", STORED | DELAYED)
 async def consume(client):
     await asyncio.sleep(DELAY_SECONDS + 2)
     return await read(client, "jobs")
 
 
-@row("reset_offsets", NORMAL)
+@row("reset_offsets", STORED)
 async def reset_offsets(client):
     assert await read(client, pattern="jobs.*", group="readers") == STORED
     await client.admin.reset_offsets("readers", "jobs", to="beginning")
