@@ -271,7 +271,7 @@ def test_failed_jobs_are_found_and_retried_and_their_data_kept_shorter(start, tm
 
     operator.follow(recipe("personal-data.md", "topic alter"))
     assert operator.settings("tasks.shop.state")["compaction_lag_ms_max"] == "3600000"
-    assert operator.settings("tasks.shop.queue-default")["segment_ms"] == "3600000"
+    assert operator.settings("tasks.shop.queue-default")["retention_ms"] == "3600000"
 
 
 def test_the_runbook_trims_a_topic_and_changes_its_limits(start) -> None:
