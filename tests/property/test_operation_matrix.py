@@ -380,7 +380,7 @@ async def ordered_queue_blocks_growth(client):
     await client.admin.alter_queue(*QUEUE, order="key")
     await client.admin.trim_topic("jobs", before="end")
     with pytest.raises(InvalidRequest, match="has not settled 2"):
-        await client.admin.alter_topic("jobs", partitions=2)
+        await client.admin.alter_topic("jobs", partitions=2, reorder_keys=True)
     return await topics_where(client, lambda it: len(it.partitions) == 2)
 
 

@@ -14,7 +14,14 @@ async def test_brokers_let_no_client_add_partitions_under_an_ordered_worker(clie
     async def grow():
         deadline = client.connection.deadline(None)
         return await alter_topic(
-            client.connection, name, deadline, partitions=4, config={}, unset=(), min_insync=None
+            client.connection,
+            name,
+            deadline,
+            partitions=4,
+            config={},
+            unset=(),
+            min_insync=None,
+            reorder_keys=True,
         )
 
     await healed(client, elect=False)
