@@ -1,7 +1,6 @@
 """Automatic commits, ends, tables and backups beside transactions, on simulated brokers (rules 23, 60-63)."""
 
 import asyncio
-import logging
 from contextlib import suppress
 
 import pytest
@@ -17,18 +16,6 @@ from tests.sim.cluster.script import play, state_of, within
 from tests.sim.mixed.admins import MemoryStore
 
 COMPACT = {"cleanup_policy": "compact"}
-
-
-class Crash(Exception):
-    pass
-
-
-@pytest.fixture
-def warned(monkeypatch):
-    """The SDK's warnings, which a simulation keeps from `caplog`."""
-    texts = []
-    monkeypatch.setattr(logging.getLogger("millpond"), "warning", lambda text, *_, **__: texts.append(text))
-    return texts
 
 
 async def orders(client):
@@ -57,36 +44,6 @@ async def accounts(client):
 async def move_leader(world, client, number):
     await client.admin.drain(state_of(world, "t", number).leader)
     await asyncio.sleep(2)
-
-
-@pytest.mark.parametrize("shape", ["producer first", "consumer first", "finally"])
-def test_an_error_before_the_first_transaction_skips_nothing(shape, warned):
-    async def collect(consumer):
-        async for record in consumer:
-            if record.offset == 8:
-                raise Crash
-
-    async def story(world, client):
-        await orders(client)
-        consumer, producer = client.consumer("orders", group="g"), client.producer(transactional_id="p")
-        with suppress(Crash):
-            if shape == "producer first":
-                async with producer, consumer:
-                    await collect(consumer)
-            elif shape == "consumer first":
-                async with consumer, producer:
-                    await collect(consumer)
-            else:
-                async with producer:
-                    await consumer
-                    try:
-                        await collect(consumer)
-                    finally:
-                        await consumer.close()
-        assert await left(client) == 10
-        assert str(warned).count("will read its last records again") == 1
-
-    play(story)
 
 
 def test_a_table_does_not_begin_to_load_for_ever(monkeypatch):

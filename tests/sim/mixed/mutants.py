@@ -240,7 +240,7 @@ def _commits_by_name(original: Any, self: Any, record: Any) -> Any:
 
 
 def _forgets_names(original: Any, name: str, group: Any, *rest: Any) -> Any:
-    return original(name, replace(group, named={}), *rest)
+    return original(name, replace(group, named={}, patterns={}), *rest)
 
 
 GROUPS: Final = (
