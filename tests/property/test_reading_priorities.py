@@ -76,5 +76,7 @@ def test_a_priority_that_appears_later_is_read_from_its_beginning_and_counts_as_
         assert await topics_read(client, "jobs", group="g", start="end") == ["jobs.critical"]
         await client.admin.reset_offsets("g", "jobs", to="beginning")
         assert await lag(client) == 3
+        with pytest.raises(InvalidConfig):
+            await client.admin.alter_topic("jobs", config={"cleanup_policy": "compact"})
 
     play(story, brokers=1, voters=1)

@@ -25,7 +25,12 @@ from millpond.wire.errors import (
 from millpond.wire.feature_levels import TRIMS_LEVEL
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
-from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
+from millpond_broker.core.cluster.companions import (
+    check_no_priorities,
+    companions_of,
+    new_companion,
+    passed_on,
+)
 from millpond_broker.core.cluster.declarations import check_declared
 from millpond_broker.core.cluster.internal_topics import check_not_internal, is_internal, topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
@@ -206,6 +211,7 @@ class Topics:
             self._check_record_size(config, set_config)
             self._check_feature_level(set_config)
             check_no_queue(self._metadata.image, topic, config)  # `apply` skips this while older brokers run
+            check_no_priorities(self._metadata.image, topic, config)
             changed = SetTopicConfig(
                 topic_id=topic.topic_id,
                 set=tuple(sorted(set_config.items())),

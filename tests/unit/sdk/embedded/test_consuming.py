@@ -289,7 +289,7 @@ def test_read_all_has_exactly_the_records_from_before_a_time_in_all_priorities(
     noon = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
     with embedded.open(directory, partitions=1) as queue:
         for seconds, priority in (-2, None), (5, None), (-1, None), (0, None), (-3, "low"):
-            monkeypatch.setattr(time, "time_ns", lambda: int(noon.timestamp() + seconds) * 10**9)  # noqa: B023
+            monkeypatch.setattr(time, "time_ns", lambda at=seconds: int(noon.timestamp() + at) * 10**9)
             queue.produce(b"k", b"%d" % seconds, priority=priority)
         monkeypatch.undo()
         assert pyarrow.table(queue.read_all(stop=noon))["value"].to_pylist() == [b"-2", b"-1", b"-3"]

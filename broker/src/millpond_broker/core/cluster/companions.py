@@ -11,12 +11,13 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id, no_priorities_if_compacted
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import InvalidConfig, InvalidRequest
 from millpond.wire.feature_levels import OWNERS_LEVEL
 from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.metadata.topic_config import TopicConfig
 
 SUFFIXES: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)
 """The suffixes that companions add to their topic's name."""
@@ -69,6 +70,15 @@ def new_companion(
         config=inherited | own_settings,
     )
     return owned_by(image, command, owner.topic_id)
+
+
+def check_no_priorities(image: MetadataImage, topic: TopicImage, config: TopicConfig) -> None:
+    """Raise InvalidConfig if `config` begins to compact a topic with priorities, which tables would miss."""
+    if topic.config.cleanup_policy == "delete" != config.cleanup_policy and not topic.config.restoring:
+        for companion in companions_of(image, topic):
+            if not companion.name.endswith(DEAD_LETTERS):
+                reason = f"a compacted topic has no priorities; first delete {companion.name!r}"
+                raise InvalidConfig(key="cleanup_policy", reason=reason)
 
 
 def _is_inherited(key: str, own_settings: Container[str]) -> bool:
