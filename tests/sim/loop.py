@@ -348,16 +348,29 @@ class SimLoop(asyncio.BaseEventLoop):
         asyncio._set_running_loop(self)
         self._steps_at_once = 0
         try:
-            for _ in range(rounds_max):
+            for number in range(rounds_max):
                 tasks = sorted(asyncio.all_tasks(self), key=hash)
                 if not tasks:
                     break
+                if number == rounds_max // 2:
+                    self._fire_timers_of_the_dead()
                 for task in tasks:
                     task.cancel()
                 self._run_round()
             return self.waiting()
         finally:
             asyncio._set_running_loop(None)
+
+    def _fire_timers_of_the_dead(self) -> None:
+        """A killed broker waits for its disk calls despite cancellation, and timers end those."""
+        timers, self._timers = sorted(self._timers), []
+        for timer in timers:
+            handle = timer[2]
+            owner = None if handle.callback is None else handle.context.get(OWNER)
+            if owner is not None and owner.is_dead:
+                self._soon.append(handle)
+            else:
+                self._timers.append(timer)
 
 
 def stacks_of(tasks: Iterable[asyncio.Task[Any]]) -> str:
