@@ -105,7 +105,14 @@ def test_a_group_shows_its_lag_and_what_a_reset_would_change(gateway, cluster, n
         consumer.commit(next(iter(consumer)))
     reset = {"topic": topic, "shift": 3, "dry_run": True}
     (change,) = gateway.ok("POST", f"/v1/groups/{name}/offsets", reset)["changes"]
-    assert change == {"partition": 0, "before": 1, "after": 4, "lag_before": 4, "lag_after": 1}
+    assert change == {
+        "topic": topic,
+        "partition": 0,
+        "before": 1,
+        "after": 4,
+        "lag_before": 4,
+        "lag_after": 1,
+    }
     assert gateway.call("POST", f"/v1/groups/{name}/offsets", reset | {"to": "end"}).status == 400
     path = f"/v1/summaries/groups?topic={topic}"
     block_until(lambda: [each["lag_records"] for each in gateway.ok("GET", path)["groups"]] == [4])
