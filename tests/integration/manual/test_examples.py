@@ -104,7 +104,7 @@ def test_events_of_each_user_are_applied_in_order(example: Example) -> None:
 @pytest.mark.parametrize("example", ["sign-in"], indirect=True)
 def test_a_website_learns_who_its_visitors_are(example: Example, sync_client) -> None:
     example.run("-c", "import accounts; accounts.add('s3cret', 'Ann')")
-    sync_client.admin.create_topic("who-is")
+    sync_client.admin.create_topic("who-is", config={"retention_ms": 60_000})
     with example.running("-m", "millpond", "work", "who-is", "accounts:who_is", "--group", "accounts"):
         until(lambda: sync_client.admin.list_queues("who-is") != [])
         printed = example.run("website.py", "s3cret", "wrong")
