@@ -323,9 +323,7 @@ def test_records_can_have_a_priority_and_a_time_to_live(cli: Cli) -> None:
     topic = cli.topic()
     before = time.time()
     produced(cli, topic, b"news\n", "--priority", "low", "--ttl", "90")
-    normal = cli.run("consume", topic)
-    assert normal.stdout == b""
-    assert normal.stderr.decode().count(f"which are in {topic}.low") == 1
+    assert consumed(cli, topic) == b"news\n"
     (record,) = cli.json("consume", f"{topic}.low")
     assert record["value"] == "news"
     assert 90 <= int(dict(record["headers"])["millpond-expires"]) / 1000 - before < 90 + 60
