@@ -129,6 +129,19 @@ def test_an_update_keeps_a_field_that_the_model_lacks_and_a_plain_set_replaces_i
     assert json.loads(queue.table()[b"k"]) == ({"row": 2} if call == "set" else {"row": 2, "meal": "fish"})
 
 
+def test_one_lookup_makes_every_later_set_of_its_key_an_update(compacted):
+    raw = compacted.table()
+    raw.set(b"k", b'{"row":1}')
+    table = compacted.table(value_serializer=Seat, value_deserializer=Seat)
+    seat = table[b"k"]
+    raw.set(b"k", b'{"row":1,"meal":"fish"}')
+    table.catch_up()
+    for step in (1, 2):
+        table.set(b"k", Seat(seat.row + step))
+    raw.catch_up()
+    assert json.loads(raw[b"k"]) == {"row": 3, "meal": "fish"}
+
+
 def test_a_key_that_no_dictionary_takes_is_passed_over(compacted):
     """JSON makes a list of a tuple."""
     keys = {"key_serializer": lambda key: json.dumps(key).encode(), "key_deserializer": json.loads}

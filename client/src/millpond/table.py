@@ -366,6 +366,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         where = self._partition_of(key)
         older = self._superseded_of(key) if value is None else ()
         held = self._values.latest.get(key) if self._values.is_read and isinstance(key, Hashable) else None
+        if isinstance(key, Hashable) and (draft := current_draft()) is not None:
+            draft.of(self._part).read.pop(key, None)  # this write would conflict with every attempt
         send = partial(self._producer.send, self.topic, replacing(held, value), key=key)
         ack = await send(partition=where, timeout=deadline.timeout)
         try:

@@ -114,6 +114,14 @@ async def test_other_keys_and_tables_that_are_only_read_cause_no_conflict(client
         assert [*table.values()] == [5] * 4
 
 
+async def test_a_transaction_does_not_conflict_with_its_own_direct_write(rivals) -> None:
+    _, producer, table = rivals[0]
+    async with producer.transaction() as transaction:
+        await table.set(b"attempts", table.get(b"attempts", 0) + 1)
+        transaction.set(table, b"total", 5)
+    assert dict(table) == {b"attempts": 1, b"total": 5}
+
+
 async def test_values_that_cannot_be_compared_cause_no_conflict(client, names) -> None:
     class Count:
         def __init__(self, data) -> None:

@@ -7,6 +7,7 @@ Tables in memory, in the cluster and embedded, hold a `Stored` in place of such 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -27,7 +28,7 @@ class Stored:
     error: DeserializationError | None = field(default=None, compare=False)
     """Why there is no `value`."""
     was_read: bool = field(default=False, compare=False)
-    """Whether the program has looked the value up, so that its next write of the key is an update."""
+    """Whether the program has looked the key up, so that its writes of the key are updates."""
 
 
 def value_of(held: Any) -> Any:
@@ -46,6 +47,13 @@ def values_of(held: dict[Any, Any]) -> dict[Any, Any]:
     held = held.copy()
     has_stored = Stored in map(type, held.values())
     return {key: value_of(each) for key, each in held.items()} if has_stored else held
+
+
+def keep_lookups(held: Mapping[Any, Any], changes: Iterable[tuple[Any, Any]]) -> None:
+    """Pass `was_read` on to the keys' new values. The program may still write what it has read earlier."""
+    for key, new in changes:
+        if type(old := held.get(key)) is Stored and old.was_read and type(new) is Stored:
+            new.was_read = True
 
 
 def is_unreadable(held: Any) -> bool:

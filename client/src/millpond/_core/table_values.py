@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.key_offsets import KeyOffsets
+from millpond._core.stored_values import Stored, keep_lookups
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import TopicPartition
 
@@ -145,6 +146,8 @@ class TableValues:
         # None is tested by identity and not with `in`, because values may be arrays, which compare in their
         # own way.
         if not (self._ahead or any(value is None for value in values) or any(key is None for key in keys)):
+            if Stored in map(type, values):
+                keep_lookups(self.latest, zip(keys, values, strict=True))
             self.latest.update(zip(keys, values, strict=True))
             if self._offsets is not None:
                 self._offsets.note(batch.partition, zip(keys, batch.offsets, strict=True))
@@ -187,6 +190,8 @@ class TableValues:
             self.latest.pop(key, None)
         elif key is not None:
             # A record without a key is from before the topic became compacted, and is ignored.
+            if type(value) is Stored:
+                keep_lookups(self.latest, [(key, value)])
             self.latest[key] = value
 
 

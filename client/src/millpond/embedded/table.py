@@ -16,7 +16,15 @@ from typing import Any, Final, Literal, Self
 from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
-from millpond._core.stored_values import Stored, changed_value, is_unreadable, replacing, value_of, values_of
+from millpond._core.stored_values import (
+    Stored,
+    changed_value,
+    is_unreadable,
+    keep_lookups,
+    replacing,
+    value_of,
+    values_of,
+)
 from millpond.embedded._places import TOPIC
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals
@@ -325,6 +333,8 @@ class Table(Mapping[Key, Value]):
         if value is None:
             self._values.pop(key, None)
         else:
+            if type(value) is Stored:
+                keep_lookups(self._values, [(key, value)])
             self._values[key] = value
         if self._on_change is not None and not is_unreadable(value):
             try:
