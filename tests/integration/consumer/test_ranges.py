@@ -11,7 +11,13 @@ import pytest
 
 from millpond import TopicPartition, group_consumer
 from millpond._core.consumer import reader
-from millpond.errors import DeserializationError, OffsetOutOfRange, UnknownPartition, UnknownTopic
+from millpond.errors import (
+    DeserializationError,
+    InvalidConfig,
+    OffsetOutOfRange,
+    UnknownPartition,
+    UnknownTopic,
+)
 from tests.support.waiting import until
 
 NOON = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=12)
@@ -177,3 +183,15 @@ async def test_a_read_between_two_times_has_exactly_the_records_stamped_in_them(
     assert await read("records", start=0, stop=NOON + HOUR) == [-5, 10, -3]
     assert await read("records", group=name, start=NOON, stop=NOON + HOUR) == [10, -3]
     assert (await read("records", start=NOON + HOUR, stop=NOON), warnings_in(caplog)) == ([], 1)
+
+
+async def test_one_start_offset_is_rejected_if_priorities_have_their_own(client, name):
+    await client.admin.create_topic(name, partitions=1)
+    async with client.producer() as producer:
+        for priority in ("normal", "normal", "high"):
+            await producer.send(name, priority.encode(), priority=priority)
+    with pytest.raises(InvalidConfig):
+        await client.consumer(name, start=1)
+    for options, expected in (({"start": 0}, 3), ({"start": 1, "partitions": [0]}, 1)):
+        async with client.consumer(name, stop="end", **options) as consumer:
+            assert len([record async for record in consumer]) == expected

@@ -106,6 +106,18 @@ def check_no_priority_omitted(view: ClusterView, subscription: Subscription, sto
                     raise InvalidConfig(key="stop", reason=reason)
 
 
+def check_one_log(view: ClusterView, subscription: Subscription, start: Start) -> None:
+    """Raise InvalidConfig if one offset would also skip the records of a priority, which has its own."""
+    if isinstance(start, int) and start > 0 and subscription.partitions is None:
+        for topic in subscription.topics:
+            if len(with_priorities(topic, view.topics)) > 1:
+                reason = (
+                    f"is one offset, but each priority of {topic!r} has its own; pass offsets by partition,"
+                    " or choose partitions to read only normal priority"
+                )
+                raise InvalidConfig(key="start", reason=reason)
+
+
 def start_in(key: TopicPartition, start: Start) -> Start:
     """Return where to start in one partition. One that a mapping omits is read from its beginning."""
     return start.get(key, "beginning") if isinstance(start, Mapping) else start
