@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
 from millpond._core.avro_branches import has_ambiguous_union, with_named_branches
+from millpond._core.avro_dates import with_whole_dates
 from millpond._core.models import aliases_of, is_model, pydantic_config, union_members
 from millpond._core.nested_times import with_plain_times
 from millpond._core.serdes import SerdeContext
@@ -377,7 +378,8 @@ class Avro(_SchemaSerde[T]):
     async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
         its = await avro_type(version.schema, admin)
-        self._parsed[version.id] = self._library.parse_schema(document_of(its, set()))
+        document = with_whole_dates(document_of(its, set()), self._library.write.LOGICAL_WRITERS)
+        self._parsed[version.id] = self._library.parse_schema(document)
         if self._model is not None and has_ambiguous_union(its):
             self._ambiguous[version.id] = its
 

@@ -28,9 +28,13 @@ VALUES = [
     (pendulum.time(1, 2, 3, 4), time(1, 2, 3, 4)),
     (pendulum.duration(years=1, months=1, microseconds=5), timedelta(days=395, microseconds=5)),
     (NEW_YEAR - NEW_YEAR.add(months=1), timedelta(days=-31)),
+    (pd.Timestamp("2023-10-29T01:30:00.123456Z").tz_convert(PARIS), REPEATED_HOUR),
+    (pd.Timedelta(nanoseconds=1_500_000_000), timedelta(seconds=1.5)),
+    (pd.NaT, None),
+]
+WITH_NANOSECONDS = [
     (pd.Timestamp("2023-10-29T01:30:00.123456789Z").tz_convert(PARIS), REPEATED_HOUR),
     (pd.Timedelta(nanoseconds=1_500_000_001), timedelta(seconds=1.5)),
-    (pd.NaT, None),
 ]
 each_value = pytest.mark.parametrize(("given", "plain"), VALUES, ids=repr)
 each_library = pytest.mark.parametrize(
@@ -72,6 +76,29 @@ def test_a_key_is_written_like_its_base_class(given, plain):
     assert Json(dict[kind, int]).encode({given: 1}) == Json(dict[kind, int]).encode({plain: 1})
 
 
+@pytest.mark.parametrize("given", [given for given, _ in WITH_NANOSECONDS], ids=repr)
+def test_a_value_with_nanoseconds_is_rejected(given):
+    kind = datetime if isinstance(given, datetime) else timedelta
+    model = pydantic.create_model("Model", at=(kind, ...))
+    row = make_dataclass("Row", [("at", kind)])
+    for annotation in (model, row, dict):
+        with pytest.raises(InvalidRecord):
+            Json(annotation).encode(annotation(at=given))
+        Json(annotation).encode(annotation(at=given.as_unit("us")))
+
+
+def test_avro_does_not_cut_a_time_to_its_date(sync_client, name):
+    day, instant = {"type": "int", "logicalType": "date"}, {"type": "long", "logicalType": "timestamp-micros"}
+    fields = [{"name": "day", "type": day}, {"name": "either", "type": [day, instant]}]
+    avro = Avro(sync_client, {"type": "record", "name": "Row", "fields": fields}, register=True)
+    context, noon = SerdeContext(name, "value"), datetime(2024, 1, 1, 12, tzinfo=UTC)
+    for midnight in (noon.date(), pd.Timestamp("2024-01-01")):
+        data = avro.encode({"day": midnight, "either": noon}, context)
+        assert avro.decode(data, context) == {"day": noon.date(), "either": noon}
+    with pytest.raises(InvalidRecord):
+        avro.encode({"day": noon, "either": noon}, context)
+
+
 @dataclass
 class Reading:
     at: datetime | None
@@ -97,7 +124,7 @@ class Window(pydantic.BaseModel):
     ends: list[datetime | None]
 
 
-@each_value
+@pytest.mark.parametrize(("given", "plain"), [*VALUES, *WITH_NANOSECONDS], ids=repr)
 @pytest.mark.usefixtures("millpond_tasks")
 def test_tasks_and_steps_get_the_base_class(given, plain):
     app = App("times")

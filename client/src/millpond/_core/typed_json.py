@@ -57,7 +57,7 @@ from millpond._core.round_trips import (
 from millpond._core.sql_models import validate_tables
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import Matters, unknown_field, unless_accepted
-from millpond._core.value_changes import check_unchanged, has_partial_equality
+from millpond._core.value_changes import check_no_nanoseconds, check_unchanged, has_partial_equality
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
@@ -122,7 +122,8 @@ class Json(Generic[T]):
         """Whether msgspec has rejected the annotation."""
         if not is_pydantic(annotation):
             try:
-                self._dump = self._dump_plain = msgspec.json.Encoder(enc_hook=_encode_nested).encode
+                hook = _encode_exactly if self._rejects_changes else _encode_nested
+                self._dump = self._dump_plain = msgspec.json.Encoder(enc_hook=hook).encode
                 self._load = _msgspec_loader(annotation)
             except (TypeError, NameError):
                 if not _is_known_to_pydantic(annotation):
@@ -565,6 +566,11 @@ def _dump_pydantic(annotation: Any, adapter: Any, value: object) -> bytes:
             check_unchanged(value, read)
             data = dump(read, warnings=False)
     return data
+
+
+def _encode_exactly(value: object) -> object:
+    check_no_nanoseconds(value)
+    return _encode_nested(value)
 
 
 def _encode_nested(value: object) -> object:

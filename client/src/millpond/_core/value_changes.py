@@ -23,7 +23,7 @@ from millpond._core.models import json_names, pydantic_config
 from millpond._core.round_trips import is_excluded_field
 from millpond._core.strings import is_string_like, plain_string
 from millpond._core.unknown_fields import unless_accepted
-from millpond.wire.time_subclasses import plain_time
+from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
 _NUMBERS: Final = (int, float, Decimal)
 _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
@@ -40,6 +40,7 @@ def check_unchanged(sent: Any, read: Any, path: str = "$", *, is_plain_json: boo
     """Raise ValueError, with the path and the remedy, if `read` is not what was sent."""
     if type(sent) is type(read) and type(sent) in (str, int, float, bool, Decimal) and sent == read:
         return
+    check_no_nanoseconds(sent, f" - at `{path}`")
     sent, read = _unwrapped(sent), _unwrapped(read)
     if is_numpy(type(sent)) or is_numpy(type(read)):
         return  # `arrays` checks its own conversions
@@ -57,6 +58,12 @@ def check_unchanged(sent: Any, read: Any, path: str = "$", *, is_plain_json: boo
         if not is_plain_json or isinstance(read, float):  # a float has rounded an integer
             names = f"{type(sent).__name__} would be read as {type(read).__name__}"
             raise ValueError(f"{names}; annotate the field with its class, or convert it - at `{path}`")
+
+
+def check_no_nanoseconds(value: object, where: str = "") -> None:
+    """Raise ValueError for a time of pandas that its base class cannot hold. NaT has NaN for nanoseconds."""
+    if isinstance(value, TIME_CLASSES) and getattr(value, "nanosecond", getattr(value, "nanoseconds", 0)) > 0:
+        raise ValueError(f"a reader would not get the nanoseconds of {value}; use .as_unit('us'){where}")
 
 
 def has_partial_equality(kind: type) -> bool:
@@ -122,10 +129,18 @@ def _check_model(sent: Any, read: Any, path: str) -> None:
     keeps_enum_values = bool(pydantic_config(kind).get("use_enum_values"))
     for name in fields:
         if name in parts:
-            part = parts[name].value if keeps_enum_values and isinstance(parts[name], Enum) else parts[name]
+            part = _with_enum_values(parts[name]) if keeps_enum_values else parts[name]
             check_unchanged(part, getattr(read, name, None), f"{path}.{name}", is_plain_json=False)
     if sent_extra := getattr(sent, "model_extra", None):
         check_unchanged(sent_extra, extra, path, is_plain_json=False)
+
+
+def _with_enum_values(part: Any) -> Any:
+    if isinstance(part, dict):
+        return {_with_enum_values(key): _with_enum_values(item) for key, item in part.items()}
+    if type(part) in _SEQUENCES:
+        return type(part)(map(_with_enum_values, part))
+    return part.value if isinstance(part, Enum) else part
 
 
 def _check_class(sent: Any, read: Any, path: str) -> None:
@@ -154,6 +169,10 @@ def _check_items(sent: Any, read: Any, path: str, is_plain_json: bool) -> None:
         with suppress(TypeError):  # an item that was sent may be unhashable
             sent, read = set(sent) - read, read - set(sent)
         sent, read = sorted(sent, key=str), sorted(read, key=str)
+    elif isinstance(read, list):
+        with suppress(TypeError):  # as above
+            if len(sent) == len(read) and list(set(sent)) == read != sent:
+                sent = list(set(sent))  # a validator removes duplicates with a set, which has no order
     has_defaults = hasattr(read, "_fields") and len(read) > len(sent)
     if len(sent) != len(read) and not has_defaults:
         raise ValueError(f"{_CHANGED} - at `{path}`")

@@ -623,3 +623,20 @@ def test_a_table_reads_only_the_form_that_it_writes():
     for pair in (UUID, Plain(UUID)), (Plain(UUID), UUID), (Json(UUID), Plain(UUID)):
         with pytest.raises(TypeError):
             table_key_deserializer(*pair)
+
+
+def test_a_validator_may_remove_duplicates_with_a_set():
+    unique = Annotated[list[int], pydantic.AfterValidator(lambda items: list(set(items)))]
+    model = pydantic.create_model("Post", tags=(unique, ...))
+    post = model(tags=[7, 15])  # they collide, so each pass through a set swaps them
+    assert sorted(Json(model).decode(Json(model).encode(post)).tags) == [7, 15]
+
+
+def test_a_model_that_stores_enum_values_may_have_members_in_its_defaults():
+    level = Enum("Level", ["LOW", "HIGH"])
+
+    class Alarm(pydantic.BaseModel, use_enum_values=True):
+        levels: list[level] = [level.LOW]
+        by_room: dict[str, level] = {"hall": level.HIGH}
+
+    assert Json(Alarm).decode(Json(Alarm).encode(Alarm())) == Alarm(levels=[1], by_room={"hall": 2})
