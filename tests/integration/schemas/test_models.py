@@ -197,7 +197,7 @@ def test_an_embedded_worker_gets_models_and_rejects_what_is_none(tmp_path):
         block_until(lambda: [record.value for record in queue.dead_letters()] == [b"{}"])
 
 
-def test_an_embedded_table_holds_models_and_leaves_out_what_is_none(tmp_path):
+def test_an_embedded_table_holds_models_and_raises_for_an_unreadable_value(tmp_path):
     with (
         embedded.open(tmp_path, config={"cleanup_policy": "compact"}) as queue,
         queue.table(**TABLE) as table,
@@ -207,7 +207,10 @@ def test_an_embedded_table_holds_models_and_leaves_out_what_is_none(tmp_path):
         table.delete(Item("gin"))
         queue.produce_many([(b"no json", b"{}"), (b'{"name":"rum"}', b"{}")])
         table.catch_up()
-        assert table.copy() == {Item("tea"): Price(250)}
+        assert set(table) == {Item("tea"), Item("rum")}
+        assert table[Item("tea")] == Price(250)
+        with pytest.raises(DeserializationError):
+            table[Item("rum")]
 
 
 def model_with(annotation, *args, **options):
