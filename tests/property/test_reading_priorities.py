@@ -39,6 +39,7 @@ def test_a_reader_gets_the_topics_that_it_names():
             for group in None, f"g{number}":
                 assert await topics_read(client, *topics, pattern=pattern, group=group) == expected, number
         assert await topics_read(client, "jobs", partitions=[0]) == ["jobs"]
+        assert await topics_read(client, "jobs", group="from-1", start=1) == ["jobs.high"]
         async with client.worker("jobs.dlq", group="auditors", stop="end") as worker:
             found = []
             async for message in worker:

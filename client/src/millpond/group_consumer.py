@@ -252,8 +252,12 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         view = self._connection.view
         wanted = assign(view, self._subscription).wanted
         # `start` applies to the partitions that exist now. Later ones are read from their beginning.
+        # An offset says nothing about a topic's priorities.
+        names = self._subscription._replace(has_priorities=not isinstance(self._start, int)).names(
+            view.topics
+        )
         self._beginnings.partitions = {
-            topic_id: len(view.topics[key.topic].partitions) for key, topic_id in wanted.items()
+            topic.topic_id: len(topic.partitions) for name in names if (topic := view.topics.get(name))
         }
         if self._stop is not None:
             await self._group_end.find(self._stop, deadline)

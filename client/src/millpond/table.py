@@ -41,6 +41,7 @@ from millpond._core.scopes import entered
 from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with, table_key_deserializer
 from millpond._core.stored_values import (
     Stored,
+    UnreadableKeys,
     changed_value,
     is_unreadable,
     replacing,
@@ -115,7 +116,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     Create one with `Client.table`, and load it with `await` or `async with`.
 
     Lookups are local and never contact a broker. Iteration uses a snapshot taken when it starts. A record
-    whose key cannot be deserialized or hashed is logged and ignored. If a value cannot be deserialized, its
+    whose key cannot be deserialized or hashed is logged and ignored, but opening raises if that leaves no
+    key. If a value cannot be deserialized, its
     key stays, and reading the value raises `DeserializationError` until the key is set or deleted.
     `on_change` is not called for such a value.
 
@@ -184,6 +186,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             has_conflict=self._has_conflict,
             pass_conflict=self._pass_conflict,
         )
+        self._unreadable_keys = UnreadableKeys()
         self._conflict: Conflict | None = None
         """The record that has aborted the last transaction, until the next one has waited for it."""
         self._tasks = Tasks("table")
@@ -543,8 +546,10 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             may_shrink=self._has_shrunk or view.config.get("cleanup_policy") == "both",
         )
         values.log_starts = reader.log_starts
+        self._unreadable_keys = UnreadableKeys()
         while not reader.is_loaded():
             await self._apply_step(reader, values, None)
+        self._unreadable_keys.check(len(values.latest))
         return values
 
     async def _apply_step(self, reader: TableReader, values: TableValues, on_change: OnChange | None) -> None:
@@ -586,6 +591,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                 value = None if record.value is None else Stored(record.value, error=part.error)
                 columns = [value], [record.offset], [record.timestamp]
                 yield RecordBatch(item.cursor.key, *columns, keys=[key], next_offset=part.next_offset)
+            elif record.key is not None:
+                self._unreadable_keys.note(part.error)
 
     def _decoded_key(self, key: bytes | None) -> Any:
         """Return a record's key as the table holds it, or None if it cannot be deserialized."""

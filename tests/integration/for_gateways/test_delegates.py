@@ -47,6 +47,7 @@ async def test_a_delegate_and_a_consumer_share_partitions_and_offsets(client, mi
             assert {record.value for record in records} == {b"second"}
             refused = await delegate.commit(dict.fromkeys(ours, GroupOffset(0)))
             assert refused == given_up, "nobody overwrites what another one commits"
+            await consumer.commit()
         await changes.until(lambda: delegate.is_whole([millpond_topic]))
     assert {key: at.offset for key, at in (await committed_offsets(client, millpond_topic)).items()} == {
         key: 2 if key in given_up else 0 for key in ours

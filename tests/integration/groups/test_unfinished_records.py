@@ -74,3 +74,20 @@ def test_a_group_continues_after_a_trim_and_raises_after_retention(sync_client, 
     assert shlex.split(raised.value.remedy.rpartition(":")[2])[-5:] == [name, "--topic", name, "--shift", "0"]
     admin.reset_offsets(name, name, shift=0)
     assert offsets_read(sync_client, name) == list(range(admin.list_offsets(name)[name, 0], 25))
+
+
+def test_a_group_with_an_end_notices_that_all_its_records_are_gone(sync_client, name):
+    sync_client.admin.create_topic(name, partitions=2)
+    with sync_client.producer() as producer:
+        producer.send(name, b"v", partition=0, priority="low")
+        assert offsets_read(sync_client, name) == [0]
+        for priority in "normal", "low":
+            producer.send(name, b"v", partition=0, priority=priority)
+    for topic in name, f"{name}.low":
+        sync_client.admin.trim_topic(topic, before="end")
+    with pytest.raises(OffsetOutOfRange):
+        offsets_read(sync_client, name, on_gap="raise")
+    with sync_client.consumer(name, group=name, stop="end") as consumer:
+        assert (list(consumer), consumer.records_skipped) == ([], 2)
+    sync_client.admin.reset_offsets(name, name, shift=0)
+    assert offsets_read(sync_client, name, on_gap="raise") == []

@@ -385,6 +385,22 @@ async def test_avro_rejects_an_unknown_key_at_any_depth_but_not_an_omitted_null(
                 avro.encode(wrong | note, context)
 
 
+async def test_a_table_that_can_read_none_of_its_keys_does_not_seem_empty(client, name, tmp_path):
+    key, other_form = Json(UUID).encode(UUID(int=1)), {"key_deserializer": Plain(UUID)}
+    await client.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
+    with embedded.open(tmp_path / "queue", config={"cleanup_policy": "compact"}) as queue:
+        async with client.table(name) as raw:
+            await raw.set(key, b"a")
+            queue.produce(key, b"a")
+            with pytest.raises(DeserializationError):
+                await client.table(name, **other_form)
+            with pytest.raises(DeserializationError):
+                queue.table(**other_form)
+            await raw.delete(key)
+        async with client.table(name, **other_form) as table:
+            assert not table
+
+
 async def test_a_table_leaves_out_keys_of_the_other_form(client, name, tmp_path):
     plain, quoted = UUID(int=1), UUID(int=2)
     keys = [str(plain).encode(), Json(UUID).encode(quoted)]

@@ -15,6 +15,8 @@ from millpond._core.serdes import Decode, Encode, SerdeContext, decode_with, enc
 from millpond._core.unknown_fields import unknown_field
 from millpond.wire.errors import DeserializationError, InvalidRecord
 
+_UNREADABLE_KEYS_MAX: Final = 1000
+"""One is enough for the error, but some may be deleted later in the log."""
 _SCHEMA_PREFIX_BYTES: Final = 5
 """A zero byte and a schema id precede the values of a schema registry's serializers."""
 
@@ -36,7 +38,9 @@ def value_of(held: Any) -> Any:
     if type(held) is not Stored:
         return held
     if (error := held.error) is not None:
-        reason = f"{error.reason}. Use a deserializer that reads it, or `set` or `delete` this key"
+        reason = (
+            f"{error.reason}. Use a deserializer that reads it, or `set` or `delete` key {error.record.key!r}"
+        )
         raise DeserializationError(record=error.record, reason=reason) from error.__cause__
     held.was_read = True
     return held.value
@@ -64,6 +68,31 @@ def is_unreadable(held: Any) -> bool:
 def changed_value(held: Any) -> Any:
     """Return a readable value for `on_change`, which does not count as a lookup."""
     return held.value if type(held) is Stored else held
+
+
+class UnreadableKeys:
+    """The keys that a loading table has left out, and that were not deleted since."""
+
+    def __init__(self) -> None:
+        self._errors: dict[bytes, DeserializationError] = {}
+
+    def note(self, error: DeserializationError) -> None:
+        """Note a record whose key cannot be deserialized."""
+        record: Any = error.record
+        if record.value is None:
+            self._errors.pop(record.key, None)
+        elif len(self._errors) < _UNREADABLE_KEYS_MAX:
+            self._errors[record.key] = error
+
+    def check(self, readable_count: int) -> None:
+        """Raise DeserializationError if the table would seem empty, because it can read none of its keys."""
+        if self._errors and not readable_count:
+            error = next(iter(self._errors.values()))
+            reason = (
+                f"{error.reason}. The table can read none of its keys: use the key type that wrote them,"
+                " such as Json(UUID) for quoted keys and Plain(UUID) for others, or delete them as bytes"
+            )
+            raise DeserializationError(record=error.record, reason=reason) from error.__cause__
 
 
 class _Update(NamedTuple):

@@ -211,7 +211,7 @@ class GroupAdmin:
 
         The group must have no members. Pass exactly one of `to` and `shift`. Offsets outside the log are
         clamped to its start or end. Without `partitions`, a reset to the beginning, the end or a time also
-        covers the topic's priorities.
+        covers the topic's priorities. So does `shift=0`, which only skips deleted records.
 
         Args:
             group: The name of the consumer group.
@@ -271,7 +271,8 @@ class GroupAdmin:
             raise GroupNotEmpty(group=group, members=f"{members}{more}")
         known = self._connection.view.topics
         views = {topic: view}
-        if isinstance(to, str | datetime) and partitions is None:  # offsets mean nothing in another topic
+        means_same_everywhere = isinstance(to, str | datetime) or shift == 0
+        if means_same_everywhere and partitions is None:
             views = {name: known.get(name, view) for name in with_priorities(topic, known)}
         names = {each.topic_id: name for name, each in views.items()}
         committed = {

@@ -18,6 +18,7 @@ from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
 from millpond._core.stored_values import (
     Stored,
+    UnreadableKeys,
     changed_value,
     is_unreadable,
     keep_lookups,
@@ -98,8 +99,10 @@ class Table(Mapping[Key, Value]):
         self._applied = threading.Condition()
         self._error: MillpondError | None = None
         self._on_change: OnChange | None = None
+        self._unreadable_keys = UnreadableKeys()
         while self._apply_new_records():
             pass
+        self._unreadable_keys.check(len(self._values))
         self._on_change = on_change
         self._compacted_at_first = None
         self._thread = threading.Thread(target=self._follow_queue, name="millpond-table", daemon=True)
@@ -321,6 +324,8 @@ class Table(Mapping[Key, Value]):
             hash(key)
         except (DeserializationError, TypeError) as error:
             _logger.warning("the table leaves out key %r: %s", record.key, error)
+            if isinstance(error, DeserializationError):
+                self._unreadable_keys.note(error)
             return
         try:
             value = deserialize_record(record, self._reading._replace(decode_key=None)).value

@@ -613,7 +613,7 @@ class Admin:
 
     The group must have no members. Pass exactly one of `to` and `shift`. Offsets outside the log are
     clamped to its start or end. Without `partitions`, a reset to the beginning, the end or a time also
-    covers the topic's priorities.
+    covers the topic's priorities. So does `shift=0`, which only skips deleted records.
 
     Args:
         group: The name of the consumer group.

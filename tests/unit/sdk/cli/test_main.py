@@ -334,6 +334,7 @@ def test_every_error_has_its_line(error: type[errors.MillpondError]) -> None:
     """A hint that names a fact the error does not have would be an error of its own."""
     inner = errors.UnknownTopic(topic="t")
     values: dict[str, Any] = {"tried": {"b1:7070": "refused"}, "failed": {0: inner}, "first": inner}
+    values["remedy"] = "run: millpond group reset-offsets"
     names = inspect.signature(error).parameters
     assert described(error(**{name: values.get(name, 1) for name in names}))
 

@@ -31,7 +31,14 @@ def test_facts_have_the_types_of_the_class() -> None:
         detail(OffsetOutOfRange, topic="a", partition="1", offset="2", log_start="3", log_end="4")
     )
     assert isinstance(error, OffsetOutOfRange)
-    assert error.facts() == {"topic": "a", "partition": 1, "offset": 2, "log_start": 3, "log_end": 4}
+    assert error.facts() == {
+        "topic": "a",
+        "partition": 1,
+        "offset": 2,
+        "log_start": 3,
+        "log_end": 4,
+        "remedy": None,
+    }
 
 
 def test_an_optional_fact_left_out_is_none() -> None:

@@ -36,6 +36,8 @@ def check_declared(topic: TopicImage, numbers: Mapping[str, int], config: Mappin
         for key, text in unmet.items()
     ]
     remedy = f"to change the topic: millpond topic alter {topic.name} {' '.join(options)}"
+    if unmet.get("cleanup_policy", "delete") != "delete":
+        remedy = f"if only each key's latest record should stay, which cannot be undone, {remedy}"
     adds_to_compacted = "partitions" in unmet and topic.config.cleanup_policy != "delete"
     if "flush" in unmet or unmet.get("cleanup_policy") == "delete" or adds_to_compacted:
         remedy = "an existing topic cannot be changed in that way, so create one with another name"

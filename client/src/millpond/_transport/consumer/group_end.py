@@ -88,8 +88,8 @@ class GroupEnd:
             # Batches that were fetched meanwhile are cut at the earlier stops. `watch` searches again once
             # they are read.
             return
-        # A chosen stop may lie among deleted records. Reading must still begin, so that `on_gap` applies.
-        stops = {key: it for key, it in stops.items() if it > (ends[key].log_start if stop == "end" else 0)}
+        # All records before a stop may be deleted. Reading must still begin, so that `on_gap` applies.
+        stops = {key: offset for key, offset in stops.items() if offset}
         for key, offset in stops.items():
             partition = questions[key].topic.topic_id, key.partition
             self.stops[partition] = offset

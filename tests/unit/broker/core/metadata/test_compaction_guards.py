@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from millpond.wire.companions import companion_id
+from millpond.wire.errors import InvalidRequest
 from millpond.wire.feature_levels import COMPACTION_GUARDS_LEVEL, KEY_HASH_LEVEL
 from millpond_broker.core.cluster.companions import new_companion
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
@@ -88,7 +89,9 @@ def test_a_topic_that_has_grown_keeps_its_tombstones_and_promises_no_erasure(c: 
     assert grown == c.image.topics[EMAILS]
     assert log_options_of(grown.config).compaction.delete_retention_ms is None
     assert "has grown" in refusal(c, setting(compaction_lag_ms_max=60_000))
-    assert "has_grown" not in dict(new_companion(c.image, grown, "emails.high", id_of("high")).config)
+    assert "has_grown" not in dict(new_companion(c.image, grown, "emails.dlq", id_of("dlq")).config)
+    with pytest.raises(InvalidRequest):
+        new_companion(c.image, grown, "emails.high", id_of("high"))
 
 
 def test_another_hash_moves_keys_as_growth_does_unless_the_change_says_otherwise() -> None:
