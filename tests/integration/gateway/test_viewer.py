@@ -81,6 +81,7 @@ def world(tmp_path_factory):
             producer.schedule("orders", b"4", delay=3600, id="later")
         with client.consumer("orders", group="billing") as consumer:
             consumer.poll(max_records=1, timeout=WAIT_SECONDS)
+            consumer.commit()
         app = App("shop", bootstrap=cluster.bootstrap, token=cluster.admin_token)
 
         @app.task(name="mail", retries=0)

@@ -74,7 +74,7 @@ def scraped() -> Iterator[list[str]]:
                         and sum(_values(texts, "millpond_queue_partition_ready", priority="low")) == 1
                         and sum(_values(texts, "millpond_scheduled_pending", topic="orders")) == 1
                         and sum(_values(texts, "millpond_scheduled_posted_total", topic="orders")) == 1
-                        and len(_values(texts, "millpond_group_lag_records")) == 3
+                        and len(_values(texts, "millpond_group_lag_records")) == 6  # with orders.low
                         and _values(texts, "millpond_queue_depth", topic="bounded") == [1]
                         and _values(texts, "millpond_topic_refused_total", topic="bounded", code="QUEUE_FULL")
                         and _values(texts, "millpond_transaction_open_seconds", topic="invoices")

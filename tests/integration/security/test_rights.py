@@ -86,7 +86,7 @@ async def test_a_writer_writes_and_a_reader_reads_also_companions(cluster: Secur
     async with writer.producer() as producer:
         await producer.send("orders", b"now")
         await producer.send("orders", b"later", priority="low")
-    for topic, value in (("orders", b"now"), ("orders.low", b"later")):
+    for topic, value in (("orders.low", b"later"), ("orders", b"now")):
         async with reader.consumer(topic, group="g", stop="end") as consumer:
             assert [record.value async for record in consumer] == [value]
     with pytest.raises(Forbidden):

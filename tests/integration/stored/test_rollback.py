@@ -17,7 +17,7 @@ from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import until
 from tests.upgrade.cluster import UpgradedCluster
 
-RELEASE, LEVEL = RELEASED[-1], 25
+RELEASE, LEVEL = RELEASED[-1], 26
 
 
 @pytest.fixture(scope="module")

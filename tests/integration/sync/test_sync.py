@@ -147,8 +147,8 @@ def test_a_signal_inside_a_deserializer_skips_no_record(sync_client, sync_topic,
     finally:
         signal.signal(signal.SIGUSR1, before)
     with sync_client.consumer(sync_topic, **options) as consumer:
-        assert next(consumer).value.n == 1
-        assert [record.value.n for record in consumer.poll(timeout=None)] == [2]
+        # The interrupted request did not finish the first record.
+        assert [record.value.n for record in consumer.poll(min_records=3, timeout=None)] == [0, 1, 2]
 
 
 def test_iteration_continues_after_a_value_that_does_not_fit_its_type(sync_client, sync_topic):
