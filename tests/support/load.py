@@ -170,6 +170,8 @@ class Load:
             client.consumer(self.topic, stop="end") as consumer,
         ):
             async for record in consumer:
+                if record.topic != self.topic:  # the load sends nothing with a priority
+                    continue
                 assert record.value is not None
                 prefix, _, number = record.value.decode().partition("/")
                 assert int(prefix) == record.partition

@@ -21,7 +21,7 @@ async def copy(bootstrap: str, source: str, target: str, name: str) -> None:
             async with (
                 millpond.connect(bootstrap) as client,
                 client.producer(transactional_id=name) as producer,
-                client.consumer(source, group=name, session_timeout=2.0) as consumer,
+                client.consumer(source, group=name, commit="manual", session_timeout=2.0) as consumer,
             ):
                 while os.getppid() == parent:
                     records = await consumer.poll(max_records=20, timeout=1.0)

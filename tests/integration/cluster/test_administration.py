@@ -141,6 +141,7 @@ async def test_a_group_goes_on_where_an_unclean_election_replaced_records(
             await producer.send(name, b"lost")
         async with client.consumer(name, group=name) as consumer:
             assert [(await anext(consumer)).value for _ in range(4)] == [b"kept", b"lost", b"lost", b"lost"]
+            await consumer.commit()
         three.kill(leader - 1)
         await three.aio.restart(follower - 1)
         began = awake()

@@ -18,6 +18,7 @@ async def test_groups_of_a_broker_that_was_alone_are_replicated_once_others_join
                 await producer.send("t", b"a")
             async with client.consumer("t", group="g") as consumer:
                 assert (await anext(consumer)).value == b"a"
+                await consumer.commit()
             assert (await client.admin.describe_topic("__groups")).min_insync == 1
             await cluster.aio.restart(1, 2)
             async with asyncio.timeout(60):

@@ -60,7 +60,7 @@ async def test_a_consumer_hands_out_again_what_an_aborted_transaction_had_commit
         await write(plain, topic, [b"%d" % number for number in range(9)])
     async with (
         client.producer(transactional_id=name) as producer,
-        client.consumer(topic, group=name) as consumer,
+        client.consumer(topic, group=name, commit="manual") as consumer,
     ):
         for is_kept in (False, True):
             seen: list[bytes | None] = []
@@ -155,7 +155,7 @@ async def test_a_transaction_of_nothing_but_offsets_commits_the_latest(
     async with (
         asyncio.timeout(60),
         client.producer(transactional_id=name) as producer,
-        client.consumer(topic, group=name) as consumer,
+        client.consumer(topic, group=name, commit="manual") as consumer,
         producer.transaction() as transaction,
     ):
         for _ in range(3):

@@ -122,6 +122,7 @@ def test_our_consumers_go_on_where_those_of_kafka_have_stopped(gateways, setting
         ack = producer.send(setting.name, b"next", partition=2)
     with setting.client.consumer(setting.name, group=setting.name) as consumer:
         record = next(iter(consumer))
+        consumer.commit()
     assert (record.partition, record.offset) == (2, ack.offset)
     after = Consumer({"bootstrap.servers": gateways[0], "group.id": setting.name})
     (committed,) = after.committed([TopicPartition(setting.name, 2)], timeout=WITHIN_SECONDS)
