@@ -46,6 +46,17 @@ def test_a_declaration_is_rejected_only_for_a_value_that_the_topic_has_never_had
     play(story)
 
 
+@pytest.mark.parametrize("key", ["retention_ms", "retention_bytes"])
+def test_a_retention_that_compaction_would_ignore_is_rejected(key):
+    async def story(_world, client):
+        create = client.admin.create_topic
+        assert await rejected(create("t", config={"cleanup_policy": "compact", key: 1 << 20})) == key
+        await create("t", config={"cleanup_policy": "compact", key: None})
+        await create("u", config={"cleanup_policy": "both", key: 1 << 20})
+
+    play(story)
+
+
 def test_a_setting_that_changes_often_keeps_its_first_and_latest_values_and_those_of_others():
     async def story(world, client):
         declare = partial(client.admin.create_topic, "t", exist_ok=True)

@@ -132,6 +132,12 @@ def test_a_refused_topic_is_not_made_by_use_at_any_gateway(admin: AdminClient, g
     assert errors_of_use() == {0}
 
 
+def test_a_compacted_topic_may_declare_a_retention_as_in_kafka(admin: AdminClient, name: str):
+    config = {"cleanup.policy": "compact", "retention.ms": "60000", "retention.bytes": "1048576"}
+    admin.create_topics([NewTopic(name, 1, 1, config=config)])[name].result(30)
+    assert len(admin.list_topics(name, timeout=30).topics[name].partitions) == 1
+
+
 def test_partitions_are_added_and_never_taken_away(admin: AdminClient, name: str):
     admin.create_topics([NewTopic(name, 1, 1)])[name].result(30)
     admin.create_partitions([NewPartitions(name, 3)])[name].result(30)

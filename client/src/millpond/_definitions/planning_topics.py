@@ -21,6 +21,7 @@ from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.retention import check_retention
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
 from millpond_broker.core.metadata import topics
@@ -73,6 +74,7 @@ def plan_topic(plan: Plan, name: str, topic: Topic) -> None:
 
 def _create(plan: Plan, name: str, topic: Topic, numbers: Mapping[str, int]) -> None:
     config = plan.wanted(name, {}, topic.config, {})
+    check_retention(config)
     command = new_topic(
         plan.image,
         topic_id=_made_up_id(name),

@@ -64,6 +64,7 @@ from millpond.wire.errors import (
 from millpond.wire.feature_levels import GROWTH_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
+from millpond.wire.retention import check_retention
 from millpond.wire.timestamps import milliseconds
 
 _PARTITIONS_DEFAULT: Final = 3
@@ -311,6 +312,7 @@ class Admin(
                 raise InvalidConfig(key=key, reason=f"must be from 0 to {(1 << 31) - 1}, not {number}")
         deadline = self._connection.deadline(timeout)
         settings = _config_as_strings(config)
+        check_retention(settings)
         declared: dict[str, Any] = {"replicas": replicas, "min_insync": min_insync, "config": settings}
         try:
             count = _PARTITIONS_DEFAULT if partitions is None else partitions

@@ -15,6 +15,7 @@ from millpond.embedded.queue import Queue
 from millpond.embedded.settings import check_open_files, parse_config, stored_settings
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.retention import check_retention
 from millpond.wire.timestamps import seconds
 from millpond_broker.storage.files import Files, OsFiles
 
@@ -75,6 +76,7 @@ def open(  # noqa: A001 - the public name; users write embedded.open
         b'ada' b'Welcome!'
         ```
     """
+    check_retention(config or {})
     files, home = files or OsFiles(), Path(path).absolute()
     with suppress(MillpondError, OSError):  # opening the directory reports what is wrong with it
         if (stored := stored_settings(files, home)) is not None:

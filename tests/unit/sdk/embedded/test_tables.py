@@ -133,6 +133,13 @@ def test_a_table_that_has_missed_a_tombstone_drops_the_key(directory):
         assert table.copy() == {b"kept": b"2"}
 
 
+def test_a_retention_that_compaction_would_ignore_is_rejected(tmp_path) -> None:
+    with pytest.raises(InvalidConfig) as rejected:
+        embedded.open(tmp_path / "q", config={"cleanup_policy": "compact", "retention_ms": 1000})
+    assert rejected.value.key == "retention_ms"
+    assert not (tmp_path / "q").exists()
+
+
 def test_a_directory_stays_a_table_whatever_it_is_opened_with(tmp_path) -> None:
     with embedded.open(tmp_path / "q", config={"cleanup_policy": "compact"}) as queue:
         queue.produce(b"k", b"v")
