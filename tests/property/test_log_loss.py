@@ -83,7 +83,8 @@ def test_the_receipt_of_a_forgotten_job_does_not_settle_the_new_one_at_its_offse
     async def story(world, client):
         await client.admin.create_topic("jobs", partitions=1)
         assert not await client.receipts.receive("jobs", "g", wait=1)
-        await asyncio.sleep(120)  # the dispatcher ends, so the next call loads the queue
+        # The dispatcher ends, so the next call loads the queue. The inventory is not updated at this time.
+        await asyncio.sleep(125)
         ends = end_of_file(world, 1, "jobs"), end_of_file(world, 1, QUEUES.name, COORDINATOR)
         await send(client, b"lost")
         (lost,) = await client.receipts.receive("jobs", "g", wait=20)

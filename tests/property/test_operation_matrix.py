@@ -15,7 +15,7 @@ import pytest
 
 from millpond._core.scans import cursor_of
 from millpond.admin import Admin
-from millpond.errors import InvalidRequest, QueueFull
+from millpond.errors import InvalidConfig, InvalidRequest, QueueFull
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play
 
@@ -199,12 +199,14 @@ async def trim_dead_letters(client):
 async def compact(client):
     await client.admin.delete_queue(*QUEUE)
     async with client.producer() as producer:
-        for priority in PRIORITIES:
-            await producer.send("jobs", b"new", key=f"{priority} done".encode(), priority=priority)
+        await producer.send("jobs", b"new", key=b"normal done")
+    with pytest.raises(InvalidConfig):
+        await client.admin.alter_topic("jobs", config={"cleanup_policy": "compact"})
+    await client.admin.delete_topic("jobs.high")
     await client.admin.alter_topic("jobs", config={"cleanup_policy": "compact"})
-    assert await topics_where(client, lambda it: it.config["cleanup_policy"] == "compact") == MAIN | PRIORITY
+    assert await topics_where(client, lambda it: it.config["cleanup_policy"] == "compact") == MAIN
     await client.admin.compact_topic("jobs")
-    return STORED - await read(client, "jobs", "jobs.high")
+    return NORMAL - await read(client, "jobs")
 
 
 @row("give_up_damaged", set())

@@ -65,6 +65,8 @@ class MemberProcess(SdkProcess):
                     buffer_bytes=knobs.buffer_bytes,
                 ) as consumer:
                     await self._follow(consumer)
+                    if knobs.commit == "auto":
+                        await consumer.commit()  # leaving the block does not finish the last records
             except MillpondError as error:
                 self.world.note(f"{self.name} was told {error!r}")
                 self.world.count(f"member told {type(error).__name__}")
