@@ -1,8 +1,9 @@
 """The rate of exactly-once totals by a foreign key, compared with a release in the same run:
 `python -m bench.totals`.
 
-`producer.process` adds each order to its customer's total in a table. The versions take turns. With several
-workers, only today's version is measured, because the release loses updates.
+`producer.process` adds each order to its customer's total in a table. The versions take turns, in many
+short rounds, because the time of a sync drifts. With several workers, only today's version is measured,
+because the release loses updates.
 """
 
 from __future__ import annotations
@@ -84,19 +85,20 @@ def compare(options: argparse.Namespace) -> None:
         extract_source(options.commit, Path(directory))
         rounds = [(measured_with(ROOT), measured_with(Path(directory))) for _ in range(options.rounds)]
     together = measured_with(ROOT, 4)
-    print(f"{'orders/s':10}{'today':>10}{options.commit:>12}{'ratio':>8}{'4 workers':>12}")
+    print(f"{'orders/s':10}{'today':>10}{options.commit:>12}{'ratio':>8}{'its range':>14}{'4 workers':>12}")
     for source in SOURCES_OF_ORDERS:
         now, then = (median(each[side][source] for each in rounds) for side in (0, 1))
-        ratio = median(new[source] / old[source] for new, old in rounds)
-        print(f"{source:10}{now:10.0f}{then:12.0f}{ratio:8.2f}{together[source]:12.0f}")
+        ratios = sorted(new[source] / old[source] for new, old in rounds)
+        spread = f"{ratios[0]:.2f} to {ratios[-1]:.2f}"
+        print(f"{source:10}{now:10.0f}{then:12.0f}{median(ratios):8.2f}{spread:>14}{together[source]:12.0f}")
     print(f"The target for the ratio is at least {RATIO_MIN}.")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.totals", description=__doc__)
     parser.add_argument("--commit", default="596048cbc", help="the version to compare with")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--orders", type=int, default=10_000)
+    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--orders", type=int, default=2000)
     parser.add_argument("--brokers", type=int, default=3)
     parser.add_argument("--workers", type=int, default=1, help="with --alone")
     parser.add_argument("--alone", action="store_true", help="only this version, once, as JSON")
