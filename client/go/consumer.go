@@ -12,7 +12,8 @@ import (
 	"millpond.invalid/millpond/internal/pb"
 )
 
-// Consumer reads topics with all their priorities, alone or as a member of a group. One goroutine reads from it; any may close it.
+// Consumer reads topics with all their priorities, alone or as a member of a group. One goroutine reads
+// from it; any may close it.
 //
 // The record that was returned last is in hand. It counts as finished when the next one is asked for, or
 // [Consumer.Commit] is called. So a record whose loop ends with break, return or a panic comes to the group

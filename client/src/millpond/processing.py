@@ -104,6 +104,11 @@ def _conflict_pause_s(conflicts: int, attempt_s: float) -> float:
     return random.uniform(0, min(longest_s, CONFLICT_SECONDS_MAX))  # noqa: S311 - jitter
 
 
+def _records_after(conflicts: int, max_records: int) -> int:
+    """Halve a transaction after every third conflict in a row. A long one would always lose to short ones."""
+    return max_records >> (conflicts // 3) or min(max_records, 1)
+
+
 def _new_transaction(producer: AnyProducer) -> Transaction:
     made: Transaction = part_of(producer).transaction()
     return made
@@ -139,8 +144,7 @@ async def process_records(
     assignments = -1
     while not source.is_over():
         try:
-            # A long transaction would lose to short ones for ever, so one that keeps losing shrinks.
-            records = await poll(max_records >> conflicts // 3 or min(max_records, 1))
+            records = await poll(_records_after(conflicts, max_records))
         except ClientClosed:
             return
         if not records:

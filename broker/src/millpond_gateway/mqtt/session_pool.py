@@ -321,7 +321,7 @@ class SessionPool:
             self._has_others = self._peers.may_have_others
             try:
                 for table in self._tables:
-                    len(table)
+                    len(table)  # raises once the table has stopped
             except UnknownTopic as error:  # a transient error restarts the pool, which creates the topic
                 raise BrokerNotReady(reason=str(error)) from error
             try:
