@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"regexp"
 	"slices"
 	"strings"
@@ -24,9 +25,10 @@ var ErrUnconverted = errors.New("millpond: no upgraded worker has yet converted 
 var generatedID = regexp.MustCompile(`^[12][0-9a-f]{31}$`)
 
 // enqueueOwned has the owner of the call's id make a job, or find the one that stands for the call (rule J5).
-func (t *Tasks) enqueueOwned(ctx context.Context, call jobCall, isNamed bool) (*Job, error) {
+func (t *Tasks) enqueueOwned(ctx context.Context, call jobCall, s sending) (*Job, error) {
+	isNamed := s.jobID != nil
 	if isNamed {
-		isPlain, err := t.namesPlainJob(ctx, call)
+		isPlain, err := t.namesPlainJob(ctx, call, s.keepsJob)
 		if err != nil {
 			return nil, asError(err).withOutcome(false)
 		}
@@ -47,7 +49,20 @@ func (t *Tasks) enqueueOwned(ctx context.Context, call jobCall, isNamed bool) (*
 	if told.Answer != "accepted" {
 		return nil, told.unexpected()
 	}
+	if told.Mismatch != "" && !s.keepsJob {
+		return nil, idReused(call.ID, told.Mismatch).withOutcome(false)
+	}
 	return &Job{ID: told.Job, IsNew: told.IsNew, tasks: t, isEdit: call.IsDebounced && !told.IsNew}, nil
+}
+
+func idReused(id, mismatch string) *Error {
+	const reason = "nothing was enqueued, because job %q exists and %s; use a new id, or KeepExisting"
+	return errorf(ErrInvalidRequest, reason, id, mismatch)
+}
+
+func isSameJSON(first, second json.RawMessage) bool {
+	var a, b any
+	return json.Unmarshal(first, &a) == nil && json.Unmarshal(second, &b) == nil && reflect.DeepEqual(a, b)
 }
 
 // besideKey changes the end of a new id so that the job has the same owner as its unique key, who then
@@ -72,7 +87,7 @@ func (t *Tasks) besideKey(id, key string) string {
 }
 
 // namesPlainJob says whether a chosen id is that of a plain job, which its owner does not know yet.
-func (t *Tasks) namesPlainJob(ctx context.Context, call jobCall) (bool, error) {
+func (t *Tasks) namesPlainJob(ctx context.Context, call jobCall, keepsJob bool) (bool, error) {
 	if !generatedID.MatchString(call.ID) {
 		return false, nil
 	}
@@ -92,6 +107,8 @@ func (t *Tasks) namesPlainJob(ctx context.Context, call jobCall) (bool, error) {
 	case call.IsDebounced && view.status.Owned == nil:
 		const reason = "Debounce cannot replace job %s, which was enqueued without JobID"
 		return false, errorf(ErrInvalidRequest, reason, call.ID)
+	case !keepsJob && view.status.Owned == nil && !isSameJSON(view.status.Call.Arguments, call.Arguments):
+		return false, idReused(call.ID, "has other arguments")
 	}
 	return !call.IsDebounced && view.status.Owned == nil, nil
 }
@@ -105,12 +122,11 @@ func (c jobCall) isOfOtherTask(call jobCall) bool {
 // Cancel cancels the job, and returns its state. A job that has not begun never does. A running one is told
 // to stop, and is [JobRunning] if it has not within a few seconds. A job that has ended keeps its state.
 //
-// A job with `graceful_cancel` that has begun stays unfinished until it has undone its steps. [Job.Result]
-// waits for that.
+// A job that has begun its steps stays unfinished until it has undone them. [Job.Result] waits for that.
 func (j *Job) Cancel(ctx context.Context) (JobState, error) { return j.cancel(ctx, false) }
 
-// ForceCancel is like [Job.Cancel], but a job with `graceful_cancel` ends without undoing its steps, also if
-// it has begun to undo them.
+// ForceCancel is like [Job.Cancel], but the job ends without undoing its steps, even if it has begun to undo
+// them. It needs no worker.
 func (j *Job) ForceCancel(ctx context.Context) (JobState, error) { return j.cancel(ctx, true) }
 
 func (j *Job) cancel(ctx context.Context, force bool) (JobState, error) {

@@ -57,6 +57,8 @@ type answer struct {
 	Job    string          // "accepted"
 	IsNew  bool            `json:"is_new"` // "accepted" and "delivered"
 	Status json.RawMessage // "described"
+	// Mismatch says why the "accepted" job will not do the call's work.
+	Mismatch string
 	Counts bool            // "signalled"
 	// LegacyCall is set if workers of an earlier SDK can run the signalled job.
 	LegacyCall json.RawMessage `json:"released_call"`

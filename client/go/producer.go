@@ -167,6 +167,7 @@ type sending struct {
 	scheduleID string
 	jobID      *string
 	debounce   *time.Duration
+	keepsJob   bool
 	isJob      bool // any partition will do, in any order, although it has a key
 }
 
@@ -321,8 +322,8 @@ func (to *target) check(r *Record, size int, s sending, limit int) error {
 		return errorf(ErrRecordTooLarge, "a record of %d bytes; %d are allowed", size, limit)
 	case s.priority != "" && s.priority.isUnknown():
 		return s.priority.refusal()
-	case s.jobID != nil || s.debounce != nil:
-		return errorf(ErrInvalidRequest, "JobID and Debounce apply to jobs, and not to records")
+	case s.jobID != nil || s.debounce != nil || s.keepsJob:
+		return errorf(ErrInvalidRequest, "JobID, KeepExisting and Debounce apply to jobs, and not to records")
 	case s.delay > 0 && (s.partition != nil || !r.Timestamp.IsZero()):
 		return errorf(ErrInvalidRequest, "a delayed record takes neither a partition nor a timestamp")
 	case slices.ContainsFunc(r.Headers, func(h Header) bool { return !utf8.ValidString(h.Name) }):

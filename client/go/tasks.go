@@ -86,8 +86,11 @@ func (p *Producer) Tasks(app string) *Tasks { return &Tasks{producer: p, prefix:
 
 // JobID chooses the id of a job: 1 to 200 printable characters. While a job with this id is kept, Enqueue
 // returns that one and makes no other. So the call can be repeated after [ErrOutcomeUnknown].
-// An id that belongs to a job of another task gives [ErrInvalidRequest].
+// If that job has another task or other arguments, or was cancelled, the error is [ErrInvalidRequest].
 func JobID(id string) SendOption { return func(s *sending) { s.jobID = &id } }
+
+// KeepExisting accepts the task's job with the [JobID] even if it has other arguments or was cancelled.
+func KeepExisting() SendOption { return func(s *sending) { s.keepsJob = true } }
 
 // Debounce delays a job, and lets a later call replace its arguments and its time while it waits. Calls
 // belong together by their [JobID], by the task's `unique=`, or without both by all their arguments.
@@ -130,8 +133,8 @@ func (t *Tasks) Enqueue(
 	if err != nil {
 		return nil, err
 	}
-	if isNamed := s.jobID != nil; isNamed || call.Key != "" {
-		return t.enqueueOwned(ctx, call, isNamed)
+	if s.jobID != nil || call.Key != "" {
+		return t.enqueueOwned(ctx, call, s)
 	}
 	return t.enqueuePlain(ctx, call, s)
 }
@@ -140,6 +143,8 @@ func (s sending) checkForJob() error {
 	switch {
 	case s.jobID != nil && !isID(*s.jobID):
 		return notAnID("a job's id", *s.jobID)
+	case s.keepsJob && (s.jobID == nil || s.debounce != nil):
+		return errorf(ErrInvalidRequest, "KeepExisting needs JobID, and cannot be combined with Debounce")
 	case s.priority != "" && s.priority.isUnknown():
 		return s.priority.refusal()
 	case s.debounce != nil && s.delay > 0:

@@ -55,7 +55,7 @@ from millpond.errors import InvalidRequest
 from millpond.tasks import SignalTimeout, Suspended, current
 from millpond.tasks._agents.names import digest_of, shortened
 from millpond.tasks._agents.paths import Position, check_path
-from millpond.tasks._agents.prompts import digests_of
+from millpond.tasks._agents.prompts import digests_of, is_opaque
 from millpond.tasks._agents.runs import Run, prevent_futile_retries
 from millpond.tasks._agents.tools import ToolCall, call_tool
 
@@ -158,7 +158,13 @@ class MillpondDurability(BaseDurabilityCapability[AgentDepsT]):
         earlier = [part.content for part in parts if isinstance(part, UserPromptPart)]
         caller = _caller.get() or asyncio.current_task()
         assert caller is not None, "a coroutine runs in a task"
-        run = Run(job, self.name, digests_of(ctx.prompt, earlier, ctx.deps), caller)
+        run = Run(
+            job,
+            self.name,
+            digests_of(ctx.prompt, earlier, ctx.deps),
+            caller,
+            has_opaque_deps=is_opaque(ctx.deps),
+        )
         with job.as_one_branch(), replay_scope():
             try:
                 with _within(_Scope(run)):
@@ -248,7 +254,6 @@ class _Steps(JournalCallableOperationBackend[None]):
             if scope and isinstance(operation_id, ModelRequestId | ToolsetCallToolId):
                 sibling_ids = scope.tool_call.sibling_ids if scope.tool_call else ()
                 await check_path(current(), Position(await scope.run.name(), scope.run.call_ids, sibling_ids))
-                scope.run.note_new_step()
             return await body()
 
         step = await _step_name(name.removeprefix(f"{self._agent}__"))
@@ -344,7 +349,7 @@ def _signal_of(call: ToolCallPart, round_id: str) -> str:
 
 
 def _numbered(name: str) -> str:
-    return current().numbered(shortened(name))
+    return current()._numbered(shortened(name))  # noqa: SLF001 - a run's own tasks keep their order
 
 
 def _has_requests(output_type: Any) -> bool:

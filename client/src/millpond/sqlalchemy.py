@@ -10,10 +10,8 @@ with which workers relay the rows. The relay itself is `millpond.tasks.outbox`.
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import sqlalchemy as sa
@@ -46,9 +44,9 @@ def add_outbox(app: App, engine: sa.Engine | AsyncEngine, metadata: sa.MetaData)
     `task.using(outbox=session).enqueue(…)` then stores a job in the session's transaction, and the app's
     workers relay it. Call this once per database, in a module that both callers and workers import.
 
-    If a session uses several databases without `twophase`, `enqueue` raises `InvalidConfig` when more than
-    one has an outbox, and logs a warning when only one has. In both cases, pass a connection instead of the
-    session. Do the same if the session overrides `get_bind`.
+    `enqueue` raises `InvalidConfig` for an engine whose URL has no outbox, and for a session that uses
+    several databases without `twophase`. Pass the connection of your data instead of such a session. Do the
+    same if the session overrides `get_bind`.
 
     Args:
         app: The app whose jobs use the outbox.
@@ -208,19 +206,11 @@ class InOutbox:
 
         A job must commit together with the program's rows. A session with several databases commits them one
         after another, and may write to any of them after the job is stored. So the choice has to be clear:
-        the session commits in two phases, or exactly one of its databases has an outbox, or it has only one
-        database.
+        the session commits in two phases, or it has only one database.
         """
         binds = _binds_of(session, [each.table for each in self._outboxes])
         relayed = [it for it in (*binds, *_begun_connections(session)) if self._has_outbox(it.engine)]
         if session.twophase and relayed:  # its databases commit together, so any outbox will do
-            return relayed[0]
-        if len({each.engine for each in relayed}) == 1:
-            if len({each.engine for each in binds}) > 1:
-                _warn_once(
-                    f"a session has several databases; its jobs commit only with the rows in "
-                    f"{relayed[0].engine.url!r}"
-                )
             return relayed[0]
         binds += relayed
         if len({each.engine for each in binds}) != 1:
@@ -235,26 +225,15 @@ class InOutbox:
         return any(each.is_in(engine) for each in self._outboxes)
 
     def _table_in(self, engine: sa.Engine) -> sa.Table:
-        """Return the outbox table for an engine. Raises InvalidConfig.
-
-        An engine that matches no outbox may reach the same database in another way, such as through a pooler.
-        It is accepted with a warning, if all outboxes have the same table.
-        """
-        found = [each for each in self._outboxes if each.is_in(engine)]
-        if not found and len({each.table.fullname for each in self._outboxes}) > 1:
-            reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for {engine.url!r}"
-            raise InvalidConfig(key="outbox", reason=reason)
-        if not found:
-            _warn_once(
-                f"app {self._app.name} has no outbox for {engine.url!r}; unless that is another way"
-                " to the database of one, no worker relays its jobs"
-            )
-        return (found or self._outboxes)[0].table
-
-
-@lru_cache(maxsize=100)
-def _warn_once(text: str) -> None:
-    logging.getLogger("millpond").warning(text)
+        """Return the outbox table for an engine. Raises InvalidConfig."""
+        for outbox in self._outboxes:
+            if outbox.is_in(engine):
+                return outbox.table
+        reason = (
+            f"no worker would relay it; call millpond.sqlalchemy.add_outbox for {engine.url!r} too, even if"
+            " that is only another address of the same database"
+        )
+        raise InvalidConfig(key="outbox", reason=reason)
 
 
 def _binds_of(session: Session, tables: Sequence[sa.Table]) -> list[sa.Engine | sa.Connection]:

@@ -14,12 +14,15 @@ from typing import Final
 
 from millpond._jobs.backend_types import Place
 from millpond._jobs.call import encode as encode_json
-from millpond._jobs.owner.commands import Sighting, decode_command
+from millpond._jobs.owner.commands import Counted, CountJobs, Sighting, decode_answer, decode_command
+from millpond._jobs.selection import Selection
 from millpond.wire.companions import DEAD, DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
 from millpond.wire.feature_levels import JOBS_LEVEL
+from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
+from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues.administration import State
@@ -27,7 +30,16 @@ from millpond_broker.jobs.commands import overwrite
 from millpond_broker.jobs.lanes import Lanes
 from millpond_broker.jobs.leader import PartitionJobs
 from millpond_broker.jobs.outcomes import AttemptWatcher
-from millpond_broker.jobs.requests import Append, Decide, Request, Search, Searched, decode_request, encode
+from millpond_broker.jobs.requests import (
+    Append,
+    Decide,
+    Request,
+    Search,
+    Searched,
+    decode_answers,
+    decode_request,
+    encode,
+)
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.keys.service import Keys
 from millpond_broker.metadata.proposer import Metadata
@@ -180,6 +192,33 @@ class JobOwners:
                 raise BrokerNotReady(reason="this broker is starting or stopping")
             self._start(keys)
         return self._led[keys]
+
+    async def check_deletable(self, name: str) -> None:
+        """Raise InvalidRequest if a topic is the state of an app with unfinished jobs (rule J20), and
+        BrokerNotReady if that cannot be told now. A standby and a restore replace such topics on purpose.
+        """
+        image = self._metadata.image
+        state = image.topics.get(image.topic_ids.get(name, b""))
+        app = _STATE_TOPIC.fullmatch(name)
+        if state is None or app is None or image.role.is_read_only or state.config.restoring:
+            return
+        count = 0
+        for topic in list(image.topics.values()):
+            queue = owner_of(image, topic)
+            is_of_app = topic.name.startswith(f"{app[1]}queue-") and is_queue_of_app(topic.name)
+            if is_of_app and queue.name in queue.queues:
+                count += await self._queues.growth.count_unsettled(topic, queue.name)
+        without_message = encode_json(CountJobs("", Selection(("scheduled", "queued"))))
+        for number in range(len(state.partitions)) if state.config.key_index else ():
+            (encoded,) = decode_answers(await self._ask(Decide(state.topic_id, number, [without_message])))
+            if not isinstance(answer := decode_answer(encoded), Counted):
+                raise BrokerNotReady(reason=f"the jobs in {name!r} are still being counted")
+            count += sum(answer.counts.values())
+        if count:
+            raise InvalidRequest(
+                reason=f"{name!r} has the state of an app with {count:,} unfinished jobs. To remove the app"
+                " with all its topics, use `millpond tasks delete`"
+            )
 
     # --- requests of owners -----------------------------------------------------------------------------
 

@@ -129,6 +129,11 @@ class Growth:
                 " (`millpond apply` has the same option, and the API has `reorder_keys`)"
             )
 
+    async def count_unsettled(self, topic: TopicImage, group: str) -> int:
+        """Count a queue's messages that are ready, leased or waiting, in one topic. Raises BrokerNotReady."""
+        places = [(topic, number) for number in range(len(topic.partitions))]
+        return sum(answer.unsettled for answer in await self._ask_all(partial(_Count, group), places))
+
     async def _ask_all(self, question: _Question, places: Sequence[tuple[TopicImage, int]]) -> list[Any]:
         """Ask the leaders of these partitions, AT_ONCE at a time. Raises the first error."""
         answers = []

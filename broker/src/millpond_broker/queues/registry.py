@@ -21,6 +21,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.feature_levels import LETTERS_LEVEL, QUEUE_SETTINGS_LEVEL
+from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
@@ -186,12 +187,21 @@ class QueueRegistry:
 
     async def delete(self, name: str, group: str) -> int:
         """Remove a queue group and its progress. Return the version of the metadata without it. Raises
-        UnknownTopic and UnknownGroup.
+        UnknownTopic, UnknownGroup and InvalidRequest.
         """
         topic = self._find_topic(name)
         if group not in topic.queues:
             raise UnknownGroup(group=group)
         image = self._metadata.image
+        is_task_queue = (is_queue_of_app(name) and group == name) or celery_group_of(name) == group
+        if is_task_queue and not (image.role.is_read_only or topic.config.restoring):  # rule J20
+            raise InvalidRequest(
+                reason=f"{name!r} is a queue of tasks, so its finished and purged jobs would run again."
+                " Discard"
+                " its jobs with `millpond queue purge`, remove it with `millpond topic delete`,"
+                " or remove an app"
+                " with `millpond tasks delete`"
+            )
         # The topic, and those of its companions that share its queue.
         topic_ids = [topic_id for topic_id in image.topics if queue_topic(image, topic_id, group) is topic]
         # The progress goes first: if this is interrupted, the queue still exists and can be deleted again.

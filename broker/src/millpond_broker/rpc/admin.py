@@ -110,6 +110,8 @@ class AdminService:
         return admin_pb2.ListTopicSettingsResponse(settings=settings)
 
     async def _delete(self, request: admin_pb2.DeleteTopicRequest) -> admin_pb2.DeleteTopicResponse:
+        if not request.discard_jobs:
+            await self._broker.job_owners().check_deletable(request.name)
         return admin_pb2.DeleteTopicResponse(version=await self._broker.topics().delete(request.name))
 
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:

@@ -256,8 +256,10 @@ func (x *TopicResponse) GetVersion() int64 {
 }
 
 type DeleteTopicRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Delete an app's state topic even if the app has unfinished jobs.
+	DiscardJobs   bool `protobuf:"varint,2,opt,name=discard_jobs,json=discardJobs,proto3" json:"discard_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -297,6 +299,13 @@ func (x *DeleteTopicRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *DeleteTopicRequest) GetDiscardJobs() bool {
+	if x != nil {
+		return x.DiscardJobs
+	}
+	return false
 }
 
 type DeleteTopicResponse struct {
@@ -2361,9 +2370,10 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x12CheckTopicResponse\"S\n" +
 	"\rTopicResponse\x12(\n" +
 	"\x05topic\x18\x01 \x01(\v2\x12.millpond.v1.TopicR\x05topic\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x03R\aversion\"(\n" +
+	"\aversion\x18\x02 \x01(\x03R\aversion\"K\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"/\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
+	"\fdiscard_jobs\x18\x02 \x01(\bR\vdiscardJobs\"/\n" +
 	"\x13DeleteTopicResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x03R\aversion\"\xe8\x02\n" +
 	"\x11AlterTopicRequest\x12\x12\n" +

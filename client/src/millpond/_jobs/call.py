@@ -279,6 +279,7 @@ class Options:
     queue: str | None = None
     id: str | None = None
     debounce: Duration | None = None
+    keep_existing: bool = False
 
     def __post_init__(self) -> None:
         if sum(option is not None for option in (self.delay, self.at, self.debounce)) > 1:
@@ -395,6 +396,8 @@ def call_of(
         raise InvalidArguments(task=task.name, reason=reason)
     due_ms = options.due_ms(now_ms)
     is_debounced = options.debounce is not None
+    if options.keep_existing and (options.id is None or is_debounced):
+        raise InvalidConfig(key="keep_existing", reason="needs id=, and cannot be combined with debounce=")
     if due_ms is not None and due_ms > now_ms + AHEAD_MS_MAX:
         raise ValueError("a job cannot be due more than ten years ahead")
 

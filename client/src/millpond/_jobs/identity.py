@@ -40,6 +40,14 @@ def id_conflict(existing: TaskCall, call: TaskCall) -> InvalidRequest:
     )
 
 
+def id_reused(what: str, mismatch: str) -> InvalidRequest:
+    """Return the error for a call whose work the existing job or batch will not do."""
+    return InvalidRequest(
+        reason=f"nothing was enqueued, because {what} exists and {mismatch}. Use a new id, or pass"
+        " keep_existing=True to get the existing one"
+    )
+
+
 def mismatch_of(status: Status, call: TaskCall) -> str:
     """Say why the existing job will not do the call's work, in words that follow "the job". Returns "" if it
     will, or if that is unknown.

@@ -345,6 +345,7 @@ class Admin(
 
         Raises:
             UnknownTopic: The topic does not exist.
+            InvalidRequest: The topic is the state of an app with unfinished jobs. Use `TaskAdmin.delete`.
         """
         await calls.delete_topic(self._connection, name, self._connection.deadline(timeout))
 

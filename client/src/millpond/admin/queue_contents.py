@@ -268,6 +268,7 @@ class QueueContents(QueueAdmin):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
             GroupNotEmpty: The queue has workers. The error names workers to stop first.
+            InvalidRequest: The queue is a task queue, whose finished jobs would run again.
         """
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)

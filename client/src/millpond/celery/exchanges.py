@@ -128,7 +128,11 @@ def publish(session: CelerySession, exchange: str, routing_key: str, message: di
     if routes.has_listeners:
         _broadcast(session, exchange, routing_key, message)
     elif not found and queues.is_task(message):
-        log.warning("exchange %r has no queue for the routing key %r of a task", exchange, routing_key)
+        reason = (
+            f"exchange {exchange!r} has no queue for {routing_key!r}; correct it, or add a queue to"
+            " task_queues"
+        )
+        raise InvalidConfig(key="routing_key", reason=reason)
     return None
 
 

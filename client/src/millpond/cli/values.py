@@ -12,7 +12,6 @@ from typing import Any, Final, TypeVar
 import click
 
 from millpond._core.mistaken_times import is_future
-from millpond.cli.output import say
 from millpond.cli.texts import LEVELS as LEVELS  # noqa: PLC0414 - commands import it from here
 from millpond.cli.texts import PORT_MAX as PORT_MAX  # noqa: PLC0414 - commands import it from here
 from millpond.cli.texts import address_in, seconds_in
@@ -64,7 +63,7 @@ def retries_of(
 ) -> int | list[float] | None:
     """Parse `--retries`: a count such as 3x, or waits. Raises BadParameter.
 
-    A lone 0 means no retry. Any other lone number is one wait, which is printed, since it looks like a count.
+    A lone 0 means no retry. Any other lone number could be a count or a wait.
     """
     if text is None:
         return None
@@ -73,8 +72,10 @@ def retries_of(
     if _NUMBER.fullmatch(number := text.strip()):
         if float(number) == 0:
             return 0
-        advice = f"; for a count of retries, write {number}x" if number.isdecimal() else ""
-        say(f"--retries {number} means one retry after {number} s{advice}")
+        count = f"{number}x for {number} retries, or " if number.isdecimal() else ""
+        raise click.BadParameter(
+            f"{number} needs a unit; write {count}{number}s for one retry after {number} seconds"
+        )
     try:
         return [_parse_duration(wait) for wait in text.split(",") if wait.strip()]
     except click.BadParameter:

@@ -2,10 +2,8 @@
 
 `_registry` registers those tasks, `bodies` runs them, and `results` describes their jobs.
 
-Without "outbox" or "after_commit" in OPTIONS, enqueueing in a transaction gives a TaskWarning, which
-`"after_commit": False` turns off. With either, a result is READY inside its transaction. If `unique` finds an
-existing job after the commit, the result follows that job, for a day longer than `keep`. These tasks have no
-time limit by default.
+A job that waits for a commit has a result that is READY inside its transaction. If `unique` finds an existing
+job after the commit, the result follows that job. These tasks have no time limit by default.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, make_dataclass
 from datetime import datetime
-from functools import partial
 from typing import Any
 
 from django.apps import apps
@@ -37,11 +34,10 @@ from millpond.django.framework import (
 )
 from millpond.django.project import app
 from millpond.django.results import Start, notes_of, result_of, running_attempt
+from millpond.django.settings import outbox_aliases
 from millpond.django.transactions import AfterCommit, InOutbox
-from millpond.tasks import session
-from millpond.tasks._duplicates import note_original, original_of
+from millpond.tasks._databases import django_transactions
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._warnings import warn
 from millpond.tasks.deferral import deferral_of
 from millpond.wire.errors import InvalidConfig, UnknownJob
 
@@ -63,13 +59,8 @@ class Backend(Registering):
     To use it, set `"BACKEND"` to `"millpond.django.Backend"` in the `TASKS` setting. `"OPTIONS"` accepts
     defaults for the options of `@app.task`, such as `retries`. Tasks have no time limit by default.
 
-    Two more options defer a job until the current database transaction commits:
-
-    - `"outbox"`: An alias from `DATABASES`. The job is held in that database's outbox.
-    - `"after_commit"`: If True, the job is enqueued after the commit.
-
-    Without either option, enqueueing inside a transaction emits a `TaskWarning`. Set `"after_commit": False`
-    to disable the warning.
+    Inside a transaction, a job goes through that database's outbox. The options `"outbox"` and
+    `"after_commit"` change that, as they do in `Bound.using`.
 
     Args:
         alias: The backend's name in `TASKS`, passed by Django.
@@ -114,46 +105,25 @@ class Backend(Registering):
         priority = priority_of(task.priority)
         prepared = own.using(at=at, priority=priority, queue=str(task.queue_name)).prepare(*args, **kwargs)
         call = replace(counted_together(prepared.call, task), notes=notes_of(task, len(args)))
-        self._warn_of_transaction(own.name)
         job = own.using(**self._following).submit(call)
         if not job.is_new:  # `unique=` has found an existing job
             return self.get_result(job.id)
         result = result_of(task, Status(call))
 
         def announce() -> None:
-            if job.is_new:
+            if job.is_new:  # `unique=` may have found an existing job at the commit
                 for signal in signals_named("task_enqueued"):
                     signal.send(type(self), task_result=result)
-            else:  # `unique=` has found an existing job, but only at the commit
-                app.session.call(partial(note_original, call, job.id))
 
-        if (deferral := self._deferral()) is None:
+        if (deferral := self._deferral()) is None or not connections[deferral.alias].in_atomic_block:
             announce()
         else:
             transaction.on_commit(announce, deferral.alias)
         return result
 
-    def _warn_of_transaction(self, task: str) -> None:
-        """Warn if the job is sent before an open transaction commits, unless the settings ask for that."""
-        has_chosen = any(option is not None for option in self._following.values())
-        if has_chosen or session.in_tests is not None:
-            return
-        for connection in connections.all(initialized_only=True):
-            if connection.in_atomic_block:
-                text = (
-                    "it is enqueued inside a transaction, and may run before that has committed. Give the "
-                    f'backend {self.alias!r} "OPTIONS": {{"outbox": "{connection.alias}"}}, so that it waits'
-                )
-                warn(task, "transaction", text)
-
     def get_result(self, result_id: str) -> TaskResult[Any]:
         async def look(jobs: Jobs) -> tuple[Status, Start | None]:
-            try:
-                view = await jobs.inspect(result_id)
-            except UnknownJob:
-                if (original := await original_of(result_id, jobs)) is None:
-                    raise
-                view = await jobs.inspect(original)
+            view = await jobs.inspect(result_id)
             start = await stored_start(jobs, view.status.call.id) if view.state == "running" else None
             return view.status, running_attempt(view, start)
 
@@ -182,8 +152,12 @@ class Backend(Registering):
             yield checks.Error(f"The task backend {self.alias!r}: {error}", id="millpond.E002")
 
     def _deferral(self) -> AfterCommit | InOutbox | None:
+        """Return what holds back the jobs that this thread enqueues now."""
         found = deferral_of(app, **self._following)
-        return found if isinstance(found, AfterCommit | InOutbox) else None
+        if isinstance(found, AfterCommit | InOutbox):
+            return found
+        aliases = [alias for alias in django_transactions() if alias in outbox_aliases()]
+        return InOutbox(app, aliases[0]) if aliases and self._following["after_commit"] is None else None
 
 
 def _aware(time: datetime | None) -> datetime | None:

@@ -11,10 +11,11 @@ from typing import Any, TypeVar
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
-from django.db import connections, transaction
+from django.db import DatabaseError, ProgrammingError, connections, transaction
 
 from millpond.tasks import App, Prepared
 from millpond.tasks.outbox import Outbox, Postponed, Row, for_statements
+from millpond.wire.errors import InvalidConfig
 
 T = TypeVar("T")
 
@@ -35,9 +36,17 @@ class DjangoOutbox(Outbox):
     def _rows(self) -> Any:
         return self._table.filter(app=self.app.name)
 
-    def add(self, jobs: Sequence[Prepared]) -> None:
-        rows = self._rows
-        rows.bulk_create([rows.model(app=job.app_name, job_id=job.id, job=bytes(job)) for job in jobs], 500)
+    def add(self, jobs: Sequence[Prepared]) -> list[int]:
+        """Insert rows, and return their ids. MySQL tells none."""
+        rows = [self._table.model(app=job.app_name, job_id=job.id, job=bytes(job)) for job in jobs]
+        try:
+            self._table.bulk_create(rows, 500)
+        except DatabaseError as error:
+            if isinstance(error, ProgrammingError) or "no such table" in str(error):
+                reason = f"run `manage.py migrate millpond --database {self.alias}` first: {error}"
+                raise InvalidConfig(key="outbox", reason=reason) from error
+            raise
+        return [row.id for row in rows if row.id is not None]
 
     def find(self, job_id: str) -> Prepared | None:
         """Return the job with this id if it is still in the outbox."""

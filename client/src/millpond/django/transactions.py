@@ -1,37 +1,75 @@
 """The two kinds of `Deferral` for Django: after the commit, and in the outbox.
 
-They implement `using(after_commit=…)` and `using(outbox=…)`.
+By default, a job goes into the outbox of the open transaction, and the caller also sends it after the commit.
+So its id resolves at once, and a worker only relays the jobs that the caller could not send.
 """
 
 from __future__ import annotations
 
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
 from asgiref.sync import sync_to_async
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 
-from millpond.tasks import App, Prepared
+from millpond.tasks import App, Prepared, Task, session
+from millpond.tasks._databases import django_transactions, is_of_test_case
 from millpond.tasks.deferral import Deferred
-from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
+
+PAUSE_SECONDS: Final = 30.0
+"""After a failed send, callers leave their jobs to the relay for this long, so an outage slows few requests.
+"""
+
+_OR_NOW: Final = "or send the job immediately with using(after_commit=False)"
+_paused_until: Final[dict[str, float]] = {}
+"""By the app's name, on the monotonic clock."""
 
 
-class _Sending:
-    """The hook that sends jobs at the commit."""
+class _AtCommit:
+    """The hook of jobs that wait for a commit."""
 
-    def __init__(self, jobs: Deferred) -> None:
+    def __init__(self, jobs: Deferred, alias: str, send: Callable[[], object]) -> None:
         self.jobs = jobs
+        self._alias = alias
+        self._send = send
         self.has_run = False
         """Whether the hook has run. Django's tests can run the hooks of a transaction that stays open, and
         the hook then stays in the connection's list.
         """
+        for job in jobs.jobs:
+            job._check_commit = self._check  # noqa: SLF001 - for adapters
 
     def __call__(self) -> None:
         self.has_run = True
-        try:
-            self.jobs.send()
-        except MillpondError as error:
-            job = f"job {self.jobs.prepared[0].id} of {self.jobs.prepared[0].call.task}"
-            error.add_note(f"The transaction has committed without {job}; outbox= would have kept it.")
-            raise
+        self._send()
+
+    def _check(self) -> None:
+        if self._alias in django_transactions() and self in _waiting_hooks(self._alias):
+            raise InvalidRequest(
+                reason=f"job {self.jobs.prepared[0].id} exists only once this transaction has committed."
+                " Use it"
+                f" after the `atomic` block or in `transaction.on_commit`, {_OR_NOW}"
+            )
+
+
+def _waiting_hooks(alias: str) -> list[_AtCommit]:
+    """Return the hooks that wait for this thread's commit. A rollback removes its hooks."""
+    hooks = [entry[1] for entry in connections[alias].run_on_commit]
+    return [hook for hook in hooks if isinstance(hook, _AtCommit) and not hook.has_run]
+
+
+def _send_or_lose(jobs: Deferred) -> None:
+    try:
+        jobs.send()
+    except MillpondError as error:
+        job = f"job {jobs.prepared[0].id} of {jobs.prepared[0].call.task}"
+        error.add_note(f"The transaction has committed without {job}; outbox= would have kept it.")
+        raise
 
 
 class AfterCommit:
@@ -43,13 +81,12 @@ class AfterCommit:
         self.alias = DEFAULT_DB_ALIAS if connection is True else _alias_of(connection, "after_commit")
 
     def add(self, jobs: Deferred) -> None:
-        transaction.on_commit(_Sending(jobs), self.alias)
+        transaction.on_commit(_AtCommit(jobs, self.alias, partial(_send_or_lose, jobs)), self.alias)
 
     def find(self, job_id: str) -> Prepared | None:
-        """Return the job with this id if it waits for this thread's commit. A rollback removes its hook."""
-        hooks = [entry[1] for entry in connections[self.alias].run_on_commit]
-        waiting = [hook.jobs for hook in hooks if isinstance(hook, _Sending) and not hook.has_run]
-        return next((job for jobs in waiting for job in jobs.prepared if job.id == job_id), None)
+        """Return the job with this id if it waits for this thread's commit."""
+        waiting = (job for hook in _waiting_hooks(self.alias) for job in hook.jobs.prepared)
+        return next((job for job in waiting if job.id == job_id), None)
 
     async def aadd(self, jobs: Deferred) -> None:
         await sync_to_async(self.add)(jobs)
@@ -60,22 +97,44 @@ class InOutbox:
 
     is_outbox = True
 
-    def __init__(self, app: App, connection: object) -> None:
+    def __init__(self, app: App, connection: object, *, sends_at_commit: bool = False) -> None:
         from millpond.django.outbox import DjangoOutbox  # noqa: PLC0415 - `after_commit` needs neither
         from millpond.django.project import attach  # noqa: PLC0415 - as above
 
+        self._sends_at_commit = sends_at_commit
         self.alias = _alias_of(connection, "outbox")
         outboxes = {each.alias: each for each in attach(app).outboxes if isinstance(each, DjangoOutbox)}
         if self.alias not in outboxes:
-            reason = f"no worker would relay it; add {self.alias!r} to OUTBOXES in the setting MILLPOND"
+            reason = (
+                f"no worker would relay it; add {self.alias!r} to OUTBOXES in the setting MILLPOND, {_OR_NOW}"
+            )
             raise InvalidConfig(key="outbox", reason=reason)
         self.outbox = outboxes[self.alias]
 
     def add(self, jobs: Deferred) -> None:
         if not apps.is_installed("millpond.django"):
-            raise InvalidConfig(key="outbox", reason='needs "millpond.django" in INSTALLED_APPS')
-        self.outbox.app.session.expect([self.outbox])
-        self.outbox.add(jobs.prepared)
+            reason = f'add "millpond.django" to INSTALLED_APPS and run `manage.py migrate`, {_OR_NOW}'
+            raise InvalidConfig(key="outbox", reason=reason)
+        self.outbox.app.session.expect([self.outbox], at_commit=self._sends_at_commit)
+        rows = self.outbox.add(jobs.prepared)
+        if connections[self.alias].in_atomic_block:
+            send = partial(self._send, jobs, rows) if self._sends_at_commit else bool
+            transaction.on_commit(_AtCommit(jobs, self.alias, send), self.alias)
+
+    def _send(self, jobs: Deferred, rows: list[int]) -> None:
+        """Send committed jobs, and delete their rows. After any error, a worker's relay takes over."""
+        app = self.outbox.app.name
+        if time.monotonic() < _paused_until.get(app, 0.0):
+            return
+        try:
+            jobs.send(is_stored=True)
+            self.outbox.settle(rows, ())
+        except (MillpondError, DatabaseError) as error:
+            if isinstance(error, MillpondError) and error.retriable:
+                _paused_until[app] = time.monotonic() + PAUSE_SECONDS
+            logging.getLogger("millpond").warning(
+                "job %s stays in the outbox: %s", jobs.prepared[0].id, error
+            )
 
     def find(self, job_id: str) -> Prepared | None:
         """Return the job with this id if it is still in the outbox."""
@@ -83,6 +142,30 @@ class InOutbox:
 
     async def aadd(self, jobs: Deferred) -> None:
         await sync_to_async(self.add)(jobs)
+
+
+def outbox_for(task: Task[Any, Any], aliases: list[str]) -> InOutbox | None:
+    """Return the outbox for a task's jobs in the open transactions of these databases. Raises InvalidConfig."""
+    from millpond.django.project import app  # noqa: PLC0415 - `after_commit` does not need it
+
+    is_in_test_case = any(map(is_of_test_case, connections[aliases[0]].atomic_blocks))
+    if is_in_test_case and session.in_tests is None:  # nothing commits, so no worker would see the row
+        return None
+    if len(aliases) > 1:
+        reason = (
+            f"the databases {aliases} are all in a transaction; choose one with using(outbox=…), {_OR_NOW}"
+        )
+        raise InvalidConfig(key="outbox", reason=reason)
+    module = f"{task.function.__module__}."
+    if task.app is not app and not any(
+        module.startswith(f"{it.name}.tasks.") for it in apps.get_app_configs()
+    ):
+        reason = (
+            f"{task.name} is enqueued in a transaction, but is not in the tasks.py of an installed app, so"
+            f" `millpond_work` may not relay it. Move it there, pass using(after_commit=True), {_OR_NOW}"
+        )
+        raise InvalidConfig(key="outbox", reason=reason)
+    return InOutbox(task.app, aliases[0], sends_at_commit=True)
 
 
 def _alias_of(connection: object, option: str) -> str:

@@ -50,7 +50,6 @@ from millpond.tasks._rules.output_reading import OutputItem
 from millpond.tasks._rules.schedules import ScheduleInfo
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._steps.api import StepCalls
-from millpond.tasks._warnings import TaskWarning
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
@@ -103,7 +102,6 @@ __all__ = [
     "Task",
     "TaskAdmin",
     "TaskInfo",
-    "TaskWarning",
     "UnknownJob",
     "UnknownTask",
     "app_in",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from contextvars import ContextVar
-from typing import Any, Final, TypeGuard
+from typing import Any, Final
 
 from millpond._core.worker.messages import delay_of, reason_of
 from millpond.tasks._tracebacks import traceback_of
@@ -52,10 +52,12 @@ class RunningStep:
 class BranchBlock:
     """One block of `current().as_one_branch()`."""
 
-    __slots__ = ("error", "is_open", "outer")
+    __slots__ = ("branch", "error", "is_open", "outer")
 
-    def __init__(self, outer: BranchBlock | None) -> None:
+    def __init__(self, outer: BranchBlock | None, branch: object) -> None:
         self.outer = outer
+        self.branch = branch
+        """The asyncio task or the thread that has opened the outermost block."""
         self.is_open = True
         self.error: Exception | None = None
         """The exception that has left the block. It stands for all failures and cancellations inside."""
@@ -98,10 +100,10 @@ class InvalidMessage(ValueError):
 
 
 class JobCancelled(Exception):
-    """The exception that steps and waits raise once a job with `graceful_cancel` has been cancelled.
+    """The exception that steps and waits raise once their job has been cancelled.
 
     Catch it to undo earlier steps. Calls inside `with current().undoing():` run normally, and the job then
-    finishes as `cancelled`.
+    finishes as `cancelled`. If the job catches it and calls another step outside that block, the job fails.
     """
 
 
@@ -133,15 +135,3 @@ def leaves_of(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return [leaf for member in error.exceptions for leaf in leaves_of(member)]
     return [error]
-
-
-def has_cancellation(error: BaseException | None) -> TypeGuard[BaseException]:
-    """Whether an exception is a JobCancelled, or a group with one."""
-    return error is not None and any(isinstance(leaf, JobCancelled) for leaf in leaves_of(error))
-
-
-def is_failure(error: BaseException | None) -> bool:
-    """Whether this is an ordinary exception, and neither JobCancelled nor asyncio's cancellation
-    of a task.
-    """
-    return isinstance(error, Exception) and not has_cancellation(error)

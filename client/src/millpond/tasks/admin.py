@@ -12,15 +12,18 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack
 
+from msgspec import Raw, json
+
 from millpond._core.scans import Cursor, Scan
 from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
-from millpond._jobs.status import JobInfo, State
+from millpond._jobs.status import FINAL, JobInfo, State
 from millpond.tasks._demand import AppDemand, demand_of_app
 from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue, described_queue
 from millpond.tasks._rules.describing import with_steps
 from millpond.tasks._rules.filters import JobFilter, is_chosen, states_for
 from millpond.tasks._rules.jobs import Enqueued, Jobs
+from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
 from millpond.tasks._rules.listing import LIST_MAX, count_jobs, count_waiting, list_jobs
 from millpond.tasks._rules.releases import declared_task, declared_tasks
 from millpond.tasks._rules.schedules import (
@@ -34,8 +37,8 @@ from millpond.tasks._rules.schedules import (
 from millpond.tasks._rules.schemas import check_types
 from millpond.tasks._rules.waiting import wait
 from millpond.tasks._values.storing import sent_to_job
-from millpond.tasks.backends.names import app_in, check_app_name, prefix_of
-from millpond.tasks.job import warn_if_mismatched
+from millpond.tasks.backends.names import LANE, app_in, check_app_name, prefix_of
+from millpond.tasks.job import is_replay, note_send, was_enqueued
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import AppSession, Work
@@ -329,10 +332,28 @@ class JobCalls:
             UnknownJob: The job does not exist, or is no longer retained.
         """
         encoded, shape = sent_to_job(value)
+        if idempotency_key is None:
+            note_send(f"sends a message to job {id}")
         request = self._jobs.port.new_id()
         return await self._jobs.send_message(
             id, channel=channel, value=encoded, shape=shape, request=request, idempotency_key=idempotency_key
         )
+
+    async def _resend(self, source: str, job: str, channel: str | None) -> tuple[str, bool]:
+        """Send the message of a leftover to a job. Returns its channel, and whether that job lacked it."""
+        kept = (await self._jobs.inspect(source)).status.call
+        if kept.task != UNREAD_MESSAGE:
+            raise InvalidRequest(reason=f"job {source} is of {kept.task}, and not of {UNREAD_MESSAGE}")
+        facts = json.decode(kept.arguments, type=dict[str, Raw])
+        channel = channel or json.decode(facts["channel"], type=str)
+        is_new = await self._jobs.send_message(
+            job,
+            channel=channel,
+            value=bytes(facts["value"]),
+            request=self._jobs.port.new_id(),
+            idempotency_key=source,
+        )
+        return channel, is_new
 
     async def change_matching(
         self, action: Literal["retry", "cancel"], wanted: JobFilter, *, dry_run: bool = False
@@ -441,6 +462,7 @@ class JobCalls:
         queue: str | None = None,
         id: str | None = None,  # noqa: A002 - as above
         debounce: Duration | None = None,
+        keep_existing: bool = False,
     ) -> Enqueued:
         """Create a job by task name, without importing the task.
 
@@ -457,10 +479,12 @@ class JobCalls:
             priority: Overrides the task's priority.
             queue: Overrides the task's queue. The task's `limit` and `rate` are enforced per queue.
             id: The job's ID, up to 200 characters. While a job with this ID is retained, that job is
-                returned, with a `TaskWarning` if it has different arguments or was cancelled.
+                returned if it has the same task and arguments and was not cancelled.
             debounce: A delay that restarts with every call. The call replaces the waiting job with the same
                 `id`, or else the same unique key, or else the same arguments. If that job has already
                 started, the task runs once more.
+            keep_existing: Return the task's job with this `id` even if it has different arguments or was
+                cancelled.
 
         Returns:
             The job's `id`, and `is_new`, which is `False` if the call matched an existing job.
@@ -468,13 +492,18 @@ class JobCalls:
         Raises:
             InvalidArguments: An argument is missing or unknown, or has a type that no running release
                 accepts.
-            InvalidRequest: `id` belongs to another task's job.
+            InvalidRequest: `id` was used for other work, or its job was cancelled.
             UnknownTask: No worker has declared the task.
         """
-        call = await self._call(task, arguments, Options(delay, at, ttl, priority, queue, id, debounce))
-        job = await self._jobs.enqueue(call, is_named=id is not None)
-        warn_if_mismatched(job)
-        return Enqueued(*job)
+        options = Options(delay, at, ttl, priority, queue, id, debounce, keep_existing)
+        call = await self._call(task, arguments, options)
+        if id is None:
+            note_send(f"enqueues {task}")
+        elif was_enqueued(id):
+            return Enqueued(id, is_new=False)
+        return await self._jobs.enqueue(
+            call, is_named=id is not None, keeps_existing=keep_existing or is_replay()
+        )
 
     async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> TaskCall:
         """Make the message of a job from a worker's declaration of its task, and check its arguments."""
@@ -704,6 +733,47 @@ class TaskAdmin(JobCalls):
             cursor = step.rest(len(step.items))
             if cursor is None:
                 return count
+
+    async def delete(self, *, force: bool = False) -> list[str]:
+        """Permanently delete the app with all its topics, and so its jobs, results and schedules.
+
+        Stop its workers and callers first, because they recreate the topics. If the call is interrupted,
+        repeat it.
+
+        Args:
+            force: Whether to delete the app even if it has unfinished jobs.
+
+        Returns:
+            The names of the deleted topics.
+
+        Raises:
+            InvalidRequest: The app has workers, or has unfinished jobs and `force` is not set.
+            UnknownTopic: The app does not exist.
+        """
+        from millpond._transport.admin.topics import delete_topic  # noqa: PLC0415 - it loads gRPC
+
+        if workers := {worker.id for queue in await self.queues() for worker in queue.workers or ()}:
+            raise InvalidRequest(
+                reason=f"app {self._app} has workers; stop {', '.join(sorted(workers))} first"
+            )
+        if not force:
+            counts, _ = await self.counts_within(1)
+            if any(count for state, count in counts.items() if state not in FINAL):
+                reason = f"app {self._app} has unfinished jobs; let them finish, or discard them with --force"
+                raise InvalidRequest(reason=reason)
+        prefix = prefix_of(self._app)
+        # The state goes last: without it, the app is no longer listed, and its queued jobs could still run.
+        topics = [*(prefix + LANE + lane for lane in await self._port.lanes()), prefix + "state"]
+        connection = self._client.connection
+        for topic in topics:
+            await delete_topic(connection, topic, connection.deadline(None), discards_jobs=True)
+        return topics
+
+    async def _resend(self, source: str, job: str, channel: str | None) -> tuple[str, bool]:
+        """As in `JobCalls`, and then discard the leftover."""
+        resent = await super()._resend(source, job, channel)
+        await self.change([await self.locate(source)], "purge")
+        return resent
 
     async def close(self) -> None:
         """Close the producer that this object opened, if any. The client stays open."""

@@ -29,13 +29,14 @@ from millpond.tasks._advice import check_options, missing_attribute
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import checked_names, import_all
+from millpond.tasks._raised import running_job
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
-from millpond.tasks.job import Batch, Job, job_of, look_up_batch, with_warnings
+from millpond.tasks.job import Batch, Job, job_of, look_up_batch, note_send
 from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
@@ -281,13 +282,13 @@ class App:
             retries: The number of retries, or the delay before each one, as a sequence or a `Backoff`. The
                 default is 16 retries, which span half a day.
             fail_on: An exception class, or a tuple of them, that fails the job without retries.
-            graceful_cancel: With `"explicit"`, a job that is cancelled after it has started keeps running, so
-                that it can undo its steps. Every step or wait outside `current().undoing()` then raises
-                `JobCancelled`. `True` guesses which calls undo steps; when you switch from it to
-                `"explicit"`, wrap those calls in `undoing()` in the same deployment. Defaults to `False`.
-            on_unread: What happens when a job would finish as `done` with unread messages. `"run_again"`
-                starts a new run instead, provided that this run has consumed a message. Otherwise, and with
-                the default `"warn"`, the worker logs a warning.
+            graceful_cancel: With the default, `"explicit"`, a job that is cancelled after its first step has
+                begun keeps running, so that it can undo its steps. Every step or wait outside
+                `current().undoing()` then raises `JobCancelled`. `False` ends the job without any clean-up.
+            on_unread: What happens to the messages that a job has not read when it is `done`. The default,
+                `"keep"`, keeps each as a failed job of the task `millpond.unread_message`. `"warn"` drops
+                them, and logs a warning. `"run_again"` starts a new run if this run has consumed a message,
+                and otherwise keeps them.
             keep: How long a finished job and its result are retained. Defaults to one day.
             unknown_fields: What happens when an argument has a field that its model does not define. With
                 `"refuse"`, the default, the worker leaves the job for another release of your code.
@@ -615,6 +616,7 @@ class App:
 
         Raises:
             InvalidConfig: The job was prepared for another app.
+            InvalidRequest: The job's `id` was used for other work.
         """
         return self.send_many([prepared])[0]
 
@@ -630,26 +632,25 @@ class App:
 
         Raises:
             InvalidConfig: The job was prepared for another app.
+            InvalidRequest: The job's `id` was used for other work.
         """
         return (await self.asend_many([prepared]))[0]
 
     def send_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return with_warnings(self.session.call(self.sending(list(prepared))))
+        return self.session.call(self.sending(_noted(prepared)))
 
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return with_warnings(await self.session.acall(self.sending(list(prepared))))
+        return await self.session.acall(self.sending(_noted(prepared)))
 
-    def sending(
-        self, prepared: Sequence[Prepared], *, is_stored: bool = True, is_named: bool = True
-    ) -> Work[list[Job[Any]]]:
+    def sending(self, prepared: Sequence[Prepared], *, is_stored: bool = True) -> Work[list[Job[Any]]]:
         # The work of `send_many`. With `is_stored=False` it is faster, but does not recognise a job that was
-        # sent before. `is_named=False` means the same: released versions have both names.
+        # sent before.
         for job in prepared:
             if job.app_name != self.name:
                 raise InvalidConfig(key="app", reason=f"job {job.id} is for {job.app_name}, not {self.name}")
 
         async def send(jobs: Jobs) -> list[Job[Any]]:
-            answers = await send_prepared(jobs, prepared, is_stored=is_stored and is_named)
+            answers = await send_prepared(jobs, prepared, is_stored=is_stored)
             pairs = zip(answers, prepared, strict=True)
             return [job_of(self, sent.call, enqueued) for enqueued, sent in pairs]
 
@@ -723,6 +724,16 @@ class App:
                 thread.
         """
         self.running(**options).run(log_level=log_level, log_format=log_format)
+
+
+def _noted(prepared: Iterable[Prepared]) -> list[Prepared]:
+    """Tell the running job, if any, of the jobs whose IDs its body has generated in this pass."""
+    jobs = list(prepared)
+    if (running := running_job.get()) is not None:
+        for job in jobs:
+            if job.id in running._sent().prepared:  # noqa: SLF001 - not for users
+                note_send(f"enqueues {job.call.task}")
+    return jobs
 
 
 def _check_connect_options(options: Mapping[str, Any], *others: str) -> None:

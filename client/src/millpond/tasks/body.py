@@ -44,7 +44,6 @@ from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
 from millpond.tasks._steps.timers import Timers, watched
-from millpond.tasks._warnings import TaskWarning
 from millpond.tasks._working.last_lines import Line, watch_logging
 from millpond.tasks._working.logs import LogOptions, active_logging, process_logging
 from millpond.tasks._working.trackers import trackers
@@ -318,8 +317,6 @@ def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:
     """
     try:
         data, shape = task.signature.encode_result(result)
-    except TaskWarning as error:
-        return outcome_of_error("fail", error)
     except InvalidRecord as error:
         return outcome_of_error("fail", InvalidRecord(reason=f"the result cannot be encoded: {error}"))
     if len(data) > task.app.value_bytes_max:
@@ -337,7 +334,7 @@ def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> A
         return outcome_of_error("unfit", error)
     if isinstance(error, Snooze):
         return AttemptOutcome("snooze", seconds=error.seconds)
-    if isinstance(error, (Fail, TaskWarning, *task.settings.fail_on)):  # these are not retried
+    if isinstance(error, (Fail, *task.settings.fail_on)):  # these are not retried
         return outcome_of_error("fail", error)
     return outcome_of_error("error", error)
 

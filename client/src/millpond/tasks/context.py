@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
-from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 from millpond._core.worker.messages import safe_text
@@ -36,7 +35,10 @@ from millpond.tasks._rules.port import Lease
 from millpond.tasks._steps import results, waits
 from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
 from millpond.tasks._steps.call import Branch, Outcome, StepCall
-from millpond.tasks._steps.emitting import is_on_event_loop
+from millpond.tasks._steps.emitting import is_on_event_loop, running_task
+from millpond.tasks._steps.failures import running_item
+from millpond.tasks._steps.numbering import Numbering
+from millpond.tasks._steps.sends import Sends
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
 from millpond.tasks._steps.undoing import CONTINUE_AS
@@ -90,9 +92,10 @@ class Current(StepCalls):
         "_is_in_function",
         "_is_worker_stopping",
         "_lease",
-        "_numbers",
+        "_numbering",
         "_outer_error",
         "_report",
+        "_sends",
         "_threads",
         "_was_last_attempt",
         "attempt",
@@ -131,7 +134,8 @@ class Current(StepCalls):
         self._admission = admission
         self._has_output = has_output  # whether earlier passes have emitted something
         self._is_in_function = False  # whether the task's own function is running, and not only a hook
-        self._numbers: dict[str, Iterator[int]] | None = None  # for each name that `numbered` has got
+        self._numbering: Numbering | None = None
+        self._sends: Sends | None = None
         self._body_thread = 0
         self._body_task: object = None
         self._outer_error: BaseException | None = None
@@ -184,13 +188,18 @@ class Current(StepCalls):
         Use it to log a line only once. Never use it to decide which steps to call. It is `False` in a step's
         function and in hooks.
         """
-        stepper = self.stepper
-        step = running_step.get()
-        if stepper is None or not self._is_in_function or (step is not None and step.job is self):
-            return False
+        return self.stepper is not None and self._is_in_body and self._loaded(self.stepper).is_replaying
+
+    @property
+    def _is_in_body(self) -> bool:
+        """Whether the caller is the task's function, and neither a step's function nor a hook."""
+        return self._is_in_function and self.step_name is None
+
+    @staticmethod
+    def _loaded(stepper: Stepper) -> Stepper:
         if not stepper.rules.is_loaded and not is_on_event_loop():  # a coroutine's are loaded before it runs
             stepper.ask(stepper.rules.load)
-        return stepper.is_replaying
+        return stepper
 
     @property
     def cancelled(self) -> bool:
@@ -199,8 +208,8 @@ class Current(StepCalls):
         It becomes `True` when the job is cancelled, exceeds its time limit, or its worker has stopped. In a
         step's function, it also becomes `True` when the step exceeds its `timeout`.
 
-        With `graceful_cancel="explicit"`, a cancellation is visible here only in the function of a step that
-        does not undo other steps.
+        Once a job has begun its steps, a cancellation is visible here only in the function of a step that
+        does not undo other steps. Unless the function keeps checking, it may miss that.
         """
         step = running_step.get()
         if step is None or step.job is not self:
@@ -248,7 +257,7 @@ class Current(StepCalls):
 
     def _let_go(self) -> None:
         """After the attempt: cut the cycles of references, so that no garbage collection has to."""
-        self._body_task = None
+        self._body_task = self._numbering = None
         if self.stepper is not None:
             self.stepper.let_go()
 
@@ -265,8 +274,8 @@ class Current(StepCalls):
             body_thread=self._body_thread or threading.get_ident(),
             body_task=self._body_task,
             threads=self._threads,
-            is_graceful=task is not None and task.settings.is_graceful,
-            is_explicit=task is not None and task.settings.is_explicit,
+            function=task and task.function,
+            sends=self._sent(),
             runs_again=task is not None and task.settings.runs_again,
             outer_error=self._outer_error,
             value_bytes_max=self._app.value_bytes_max,
@@ -276,6 +285,29 @@ class Current(StepCalls):
         with _beginning:
             self.stepper = self.stepper or stepper
         return self.stepper
+
+    def _sent(self) -> Sends:
+        if self._sends is None:
+            with _beginning:
+                self._sends = self._sends or Sends()
+        return self._sends
+
+    def _note_send(self, what: str) -> None:
+        """Note a send without an ID. Raises Suspended if the body has made it in an earlier pass."""
+        if not self._is_in_body:
+            return
+        sends = self._sent()
+        sends.unnamed = sends.unnamed or what
+        stepper = self.stepper and self._loaded(self.stepper)
+        if stepper is not None and stepper.skipped(stepper.path.latest_turn):
+            stepper.end(Stop("fail", sends.error()))
+
+    def _has_enqueued(self, job: str) -> bool:
+        """Note the enqueue of a job with an ID, and return whether the body has made it in an earlier pass."""
+        stepper = self.stepper
+        return self._is_in_body and self._sent().is_repeat(
+            job, None if stepper is None else self._loaded(stepper).rules.history
+        )
 
     def progress(self, done: float, *, of: float | None = None, note: str = "") -> None:
         """Report the job's progress, which any process can read from `job.info().progress`.
@@ -388,8 +420,7 @@ class Current(StepCalls):
         stepper.check()
         step = running_step.get()
         if step is not None and step.job is self:
-            reason = f"steps do not nest, but the function of {step.name!r} calls another step"
-            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+            stepper.fail(f"steps do not nest, but the function of {step.name!r} calls another step")
         stepper.emitter.note_call(name)
         return stepper
 
@@ -413,7 +444,8 @@ class Current(StepCalls):
     def numbered(self, name: str, /) -> str:
         """Return a unique step name for code that can run several times in one job.
 
-        The code must run in the same order on every pass.
+        The code must run in the same order on every pass, so the job fails if concurrent branches use the
+        same name. Give each its own, as in `numbered(f"model {customer}")`.
 
         Args:
             name: The base name.
@@ -421,10 +453,47 @@ class Current(StepCalls):
         Returns:
             `name` on its first use in a pass, then `name #2`, and so on.
         """
+        self._check_order(name, f"concurrent branches use numbered({name!r}); put an ID of each in the name")
+        return self._numbered(name)
+
+    def _numbers(self) -> Numbering:
+        """Call this under `_beginning`."""
+        self._numbering = self._numbering or Numbering(self._body_task)
+        return self._numbering
+
+    def _numbered(self, name: str) -> str:
         with _beginning:
-            self._numbers = self._numbers or {}
-            number = next(self._numbers.setdefault(name, count(1)))
-        return name if number == 1 else f"{name} #{number}"
+            return self._numbers().next_name(name)
+
+    def _check_order(self, name: str, problem: str, task: object = None) -> None:
+        """Fail the job if another pass may use a name in another order. `task`: the asyncio task that does."""
+        block = running_branch.get()
+        branch = task or (block.branch if block else _calling_branch())
+        with _beginning:
+            is_in_order = self._numbers().is_in_order(name, branch)
+        if not is_in_order:
+            self._stepper().fail(f"a replay could swap the results of its steps, because {problem}")
+
+    def patched(self, *, old: str = "", new: str = "") -> None:
+        """Declare that a release has renamed, added or removed a step.
+
+        Without this, a job that has run the earlier code stops before its next new step. Call it in the body,
+        before the changed place, until those jobs have finished. A name that ends with `*` stands for all
+        names with that prefix. A job that has begun a renamed step keeps the old name, even for a signal.
+
+        Args:
+            old: The step's former name. Omit it for an added step, which then runs in every job that
+                reaches it.
+            new: The step's current name. Omit it for a removed step.
+
+        Raises:
+            TypeError: Neither name is given, or only one of them ends with `*`.
+        """
+        names = [name for name in (old, new) if name]
+        if not all(isinstance(it, str) for it in names) or len({it.endswith("*") for it in names}) != 1:
+            raise TypeError(f"patched takes old=, new= or both, with a * in both or neither, not {names}")
+        if self.stepper is not None:  # otherwise the job has no history
+            self._loaded(self.stepper).path.declare(old, new)
 
     @property
     def step_id(self) -> str:
@@ -443,10 +512,9 @@ class Current(StepCalls):
     def undoing(self) -> AbstractContextManager[None]:
         """Return a context manager that marks the steps that undo other steps.
 
-        Calls in the block do not raise `JobCancelled`, so they still run in a job that is cancelled with
-        `graceful_cancel`. The same applies to asyncio tasks and copied contexts that start in the block. In
-        your own thread, or in an asyncio task that takes its work from a queue, put the block around the call
-        itself.
+        Calls in the block do not raise `JobCancelled`, so they still run in a cancelled job. The same applies
+        to asyncio tasks and copied contexts that start in the block. In your own thread, or in an asyncio
+        task that takes its work from a queue, put the block around the call itself.
 
         A cancellation still cancels child jobs that were already started in the block. Their call raises
         `JobFailed`.
@@ -463,7 +531,8 @@ class Current(StepCalls):
         Until the block ends, a step that failed inside it can still be retried, even if steps outside it have
         run since. Code outside the block must therefore not react to that failure before then.
         """
-        block = BranchBlock(running_branch.get())
+        outer = running_branch.get()
+        block = BranchBlock(outer, outer.branch if outer else _calling_branch())
         token = running_branch.set(block)
         try:
             yield
@@ -521,8 +590,8 @@ class Current(StepCalls):
 
         Args:
             name: The signal's name. It is also the step's name, so it must be unique within the job.
-            kind: The type to convert the value to. If the value does not match it, the job waits for a worker
-                whose code accepts the value, and fails if none appears.
+            kind: The type to convert the value to. If the value does not match it, the job waits an hour for
+                another value or a worker whose code accepts this one, and then fails.
             timeout: Seconds or a `timedelta` to wait, or a timezone-aware `datetime` as the deadline. `None`
                 waits indefinitely. It follows the cluster's clock, and elapses even while no worker is
                 running.
@@ -548,7 +617,7 @@ class Current(StepCalls):
             ```
         """
         call = self._in_thread(name, "signal")
-        return results.of_sender(call, blocking(waits.for_signal(call, timeout)), kind)
+        return results.of_sender(call, blocking(waits.for_signal(call, kind, timeout)), kind)
 
     @overload
     async def await_signal(self, name: str, kind: type[T], /, *, timeout: Until | None = None) -> T: ...
@@ -567,8 +636,8 @@ class Current(StepCalls):
 
         Args:
             name: The signal's name. It is also the step's name, so it must be unique within the job.
-            kind: The type to convert the value to. If the value does not match it, the job waits for a worker
-                whose code accepts the value, and fails if none appears.
+            kind: The type to convert the value to. If the value does not match it, the job waits an hour for
+                another value or a worker whose code accepts this one, and then fails.
             timeout: Seconds or a `timedelta` to wait, or a timezone-aware `datetime` as the deadline. `None`
                 waits indefinitely. It follows the cluster's clock, and elapses even while no worker is
                 running.
@@ -577,7 +646,7 @@ class Current(StepCalls):
             SignalTimeout: The signal did not arrive in time.
         """
         call = self._in_task(name, "signal")
-        return results.of_sender(call, await waits.for_signal(call, timeout), kind)
+        return results.of_sender(call, await waits.for_signal(call, kind, timeout), kind)
 
     @overload
     def receive_message(
@@ -683,24 +752,27 @@ class Current(StepCalls):
         if cancelled is not None:
             results.raise_if_failed(call, cancelled)
         if not is_call_of(self._app, job):
-            reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
-            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+            stepper.fail(f"continue_as takes `task.later(…)` of a task of app {self._app.name}")
         # A cancelled job begins no new run. If the cancellation has come too recently to be known here, the
         # owner gives the old run another pass (rule J14).
-        if call.undoes_steps and stepper.is_job_cancelled:
+        if stepper.is_job_cancelled and stepper.undoing.is_in_block:
             if job.call.task == self._call.task:
-                stepper.end(stepper.stop_after_undoing(None))
+                stepper.end(stepper.stop_after_undoing())
             advice = f"If {job.call.task} undoes its steps, `call` that task"
-            stepper.end(Stop("fail", InvalidRequest(reason=f"a cancelled job begins no new run. {advice}")))
+            stepper.fail(f"a cancelled job begins no new run. {advice}")
         signals = stepper.rules.unused_signals
         bytes_max = self._app.value_bytes_max
         if len(job.call.arguments) + len(encode(signals)) > bytes_max:
             reason = f"the arguments of a new run and the job's unused signals can have {bytes_max} bytes"
-            stepper.end(Stop("fail", InvalidRequest(reason=f"{reason}; {ADVICE}")))
+            stepper.fail(f"{reason}; {ADVICE}")
         task = self._app.find_task(job.call.task)
         is_graceful = task is not None and task.settings.is_graceful
         next_run = NextRun(job.call, signals, stepper.rules.seen_signals, is_graceful)
         stepper.end(Stop("snooze", is_orderly=True, next_run=next_run))
+
+
+def _calling_branch() -> object:
+    return running_task() or running_item() or threading.current_thread()
 
 
 def current() -> Current:

@@ -1,4 +1,5 @@
-"""Holds jobs back until a database transaction commits, for `using(after_commit=…)` and `using(outbox=…)`.
+"""Holds jobs back until a database transaction commits: by default in Django, and otherwise for
+`using(after_commit=…)` and `using(outbox=…)`.
 
 `task` passes such jobs to a `Deferral`. `millpond.django` and `millpond.sqlalchemy` implement that, and are
 imported only when they are asked for.
@@ -9,17 +10,19 @@ in an outbox raises UnknownJob until its row is relayed.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
+from millpond.tasks._databases import django_transactions
 from millpond.tasks._rules.jobs import Enqueued
-from millpond.tasks.job import job_of, with_warnings
+from millpond.tasks.job import job_of
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
-    from millpond.tasks.task import Prepared
+    from millpond.tasks.task import Prepared, Task
 
 _DJANGO = "millpond.django.transactions"
 
@@ -35,15 +38,14 @@ class Deferred:
         for job in self.jobs:
             job.is_coming = is_coming
 
-    def send(self) -> None:
+    def send(self, *, is_stored: bool = False) -> None:
         """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle then stands for that
-        job.
+        job. `is_stored`: an outbox may send them too.
         """
-        sent = self._app.session.call(self._app.sending(self.prepared, is_stored=False))
+        sent = self._app.session.call(self._app.sending(self.prepared, is_stored=is_stored))
         for job, enqueued in zip(self.jobs, sent, strict=True):
             job.id = enqueued.id
             job.is_new = enqueued.is_new
-        with_warnings(sent)
 
 
 class Deferral(Protocol):
@@ -58,11 +60,26 @@ class Deferral(Protocol):
         """The same as `add`, in a coroutine."""
 
 
-def deferral_of(app: App, after_commit: object, outbox: object) -> Deferral | None:
-    """Return the deferral for these options of `using`, or None if they ask for none. Raises
+def default_deferral(task: Task[Any, Any]) -> Deferral | None:
+    """Return the outbox of this thread's Django transaction, if it has one open. Raises InvalidConfig."""
+    aliases = django_transactions()
+    return import_module(_DJANGO).outbox_for(task, aliases) if aliases else None
+
+
+async def adefault_deferral(task: Task[Any, Any]) -> Deferral | None:
+    """The same in a coroutine, which is inside a transaction only if `async_to_sync` has called it there."""
+    asgiref = sys.modules.get("asgiref.sync")
+    if asgiref is None or getattr(asgiref.AsyncToSync.executors, "current", None) is None:
+        return None
+    deferral: Deferral | None = await asgiref.sync_to_async(default_deferral)(task)
+    return deferral
+
+
+def deferral_of(app: App, after_commit: object, outbox: object) -> Deferral | Literal[False]:
+    """Return the deferral for these options of `using`, or False if they ask for none. Raises
     InvalidConfig.
     """
-    deferral: Deferral | None = None
+    deferral: Deferral | Literal[False] = False
     if outbox is None:
         if after_commit is True or _is_of_django(after_commit):
             deferral = import_module(_DJANGO).AfterCommit(after_commit)

@@ -47,7 +47,6 @@ from millpond.tasks._rules.describing import progress_key, start_key
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps import emitting
-from millpond.tasks._warnings import log_unread
 from millpond.tasks._working.abandoned import REMARK, detached_lease, was_abandoned
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.bulk import BulkLane, Seat
@@ -63,7 +62,7 @@ from millpond.tasks._working.stopping import Stopping
 from millpond.tasks._working.unreported import Unreported
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
-from millpond.tasks.handling import attempt
+from millpond.tasks.handling import attempt, drops_unread
 from millpond.tasks.hooks import LoopUser
 from millpond.tasks.session import worker_name
 from millpond.tasks.task import Task
@@ -139,7 +138,7 @@ class Dispatch:
             find=app.find_info,
             tell=lambda then: self._report_failure(*failure_of_batch(app.name, then)),
             failing=self._failing,
-            on_unread=log_unread,
+            drops_unread=partial(drops_unread, app),
         )
         self._fast_results = FastResults(getattr(jobs.port, "fast_path", None), self._attempts)
         self._program_loop = LoopUser(loop)

@@ -8,6 +8,7 @@ A caller of `attempt` has its own way to run a body, and stores the outcome itse
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -25,6 +26,7 @@ from millpond.tasks._rules.attempts import (
     needs_status,
     wait_after,
 )
+from millpond.tasks._rules.leftovers import error_of_leftover
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._rules.port import Lease
 from millpond.tasks._working.abandoned import waits_for_retry
@@ -41,11 +43,13 @@ from millpond.wire.trace_context import TraceContext
 RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[AttemptOutcome]]
 
 SHORT_SNOOZE_SECONDS: Final = 1.0
-"""A snooze up to this long waits in its queue, even if the job has `graceful_cancel`."""
+"""A snooze up to this long waits in its queue, even if the job has steps."""
 ALL_WAKES: Final = 1 << 62
 """A count of wake-ups above any real one. As a pause's `seen`, it keeps a signal that came earlier from
 ending the snooze.
 """
+
+_log: Final = logging.getLogger("millpond")
 
 
 def _take(lease: Lease, slot: KeyLimit) -> bool:
@@ -74,7 +78,7 @@ def _take_limits(lease: Lease, task: Task[Any, Any], call: TaskCall) -> bool:
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
-    """For a task with `graceful_cancel`: turn a long snooze into a sleep at the job's owner.
+    """For a job with steps: turn a long snooze into a sleep at the job's owner.
 
     A graceful cancellation can wake a job that its owner has put to sleep, but not one that waits in its
     queue.
@@ -85,6 +89,22 @@ def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcom
     until_ms = now_ms + round(1000 * outcome.seconds)
     timers = ((now_ms, until_ms - now_ms),)
     return outcome._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, "", timers=timers))
+
+
+def _outcome_without_task(call: TaskCall) -> AttemptOutcome:
+    if (error := error_of_leftover(call)) is not None:
+        return outcome_of_error("fail", error)
+    return outcome_of_error("unfit", UnknownTask(task=call.task))
+
+
+def drops_unread(app: App, call: TaskCall, unread: dict[str, int]) -> bool:
+    """Return whether a finished job's task has chosen to drop unread messages, and log them if so."""
+    task = app.find_task(call.task)
+    if task is None or not task.settings.drops_unread:
+        return False
+    channels = ", ".join(f"{number} on {channel!r}" for channel, number in unread.items())
+    _log.warning("job %s of %s is done with unread messages: %s", call.id, call.task, channels)
+    return True
 
 
 class _Tries:
@@ -142,13 +162,11 @@ async def attempt(
 
     # Find the task, and take what its job needs: a slot of its limit, and places in this worker.
     task = app.find_task(call.task)
-    outcome = None  # set early if this release cannot run the job
+    outcome = None if task is not None else _outcome_without_task(call)  # set early if the job cannot run
     try:
-        if task is None:
-            raise UnknownTask(task=call.task)
-        if not _take_limits(lease, task, call):
+        if task is not None and not _take_limits(lease, task, call):
             return None
-    except (UnknownTask, InvalidArguments) as error:
+    except InvalidArguments as error:
         outcome = outcome_of_error("unfit", error)
     may_enter = enter is None or task is None or await enter(task)
     if not may_enter:
@@ -159,13 +177,10 @@ async def attempt(
     waits = () if task is None else task.settings.waits_of(call)
     lacks_retries = can_run and not waits
     is_graceful = task is not None and task.settings.is_graceful
-    stores_start = lacks_retries or is_graceful
-    delivery = attempts.delivery_of(call, lease, trace)
+    delivery = attempts.delivery_of(call, lease, trace, is_graceful=is_graceful or task is None)
     admission: Admission | None = Admission(delivery)
-    if stores_start or needs_status(call, lease):
-        admission = await attempts.admit(
-            delivery, lease, lacks_retries=lacks_retries, is_graceful=is_graceful
-        )
+    if lacks_retries or needs_status(call, lease):
+        admission = await attempts.admit(delivery, lease, lacks_retries=lacks_retries)
     if admission is None:
         return None
     if may_have_run:
@@ -208,7 +223,7 @@ async def attempt(
     assert outcome is not None, "the job has run, or could not"
 
     # A job that only waits is settled here. The caller stores every other outcome.
-    outcome = _with_snooze_as_pause(outcome, now_ms()) if is_graceful else outcome
+    outcome = _with_snooze_as_pause(outcome, now_ms()) if is_graceful and outcome.has_steps else outcome
     if lease.is_cancelled:
         outcome = outcome._replace(kind="cancelled")
     elif outcome.pause is not None or outcome.next_run is not None:

@@ -8,7 +8,6 @@ also take the fast path (rule N6). `task`, `app`, `deferral` and `context` make 
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
@@ -21,12 +20,12 @@ from millpond._jobs.call import TaskCall
 from millpond._jobs.status import JobInfo, State, Status, View, failure_of
 from millpond.tasks._advice import missing_attribute
 from millpond.tasks._output import JobOutput
+from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Record, cancel_batch, count_states, find_batch, jobs_in
-from millpond.tasks._rules.jobs import Enqueued, Jobs, Mismatched
+from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.reasons import ERROR_CHARACTERS_MAX
 from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
 from millpond.tasks._values.storing import sent_to_job
-from millpond.tasks._warnings import warn
 from millpond.tasks.session import Work, new_id
 from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout
@@ -46,7 +45,7 @@ class Job(Generic[R]):
     no longer retained. Each method has a version for coroutines with the prefix `a`, such as `aresult`.
     """
 
-    __slots__ = ("_app", "_edits", "_lane", "_mismatched", "_sent", "id", "is_coming", "is_new")
+    __slots__ = ("_app", "_check_commit", "_edits", "_lane", "_sent", "id", "is_coming", "is_new")
 
     def __init__(
         self,
@@ -58,7 +57,8 @@ class Job(Generic[R]):
         edits: str = "",
         sent: TaskCall | None = None,
     ) -> None:
-        self._mismatched: Mismatched | None = None
+        self._check_commit: Callable[[], object] = bool
+        """Raises if the job waits for the commit of the caller's own transaction."""
         self._sent = sent
         """The job's message, if this process has sent it. While the job has no status, a command then need
         not search its queue.
@@ -108,6 +108,8 @@ class Job(Generic[R]):
             OperationTimeout: The job did not finish within `timeout`, and is unaffected. This is a
                 `TimeoutError`.
             UnknownJob: The job does not exist, or is no longer retained.
+            InvalidRecord: The result cannot be restored as the task returned it.
+            InvalidRequest: The job waits for the commit of this thread's Django transaction.
 
         Example:
             ```python
@@ -148,6 +150,8 @@ class Job(Generic[R]):
             OperationTimeout: The job did not finish within `timeout`, and is unaffected. This is a
                 `TimeoutError`.
             UnknownJob: The job does not exist, or is no longer retained.
+            InvalidRecord: The result cannot be restored as the task returned it.
+            InvalidRequest: The job waits for the commit of this thread's Django transaction.
         """
         waiting = self._waiting(timeout)
         view = None
@@ -178,6 +182,7 @@ class Job(Generic[R]):
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         """Return the work that waits for the job's end on the normal path. Its timeout counts from now."""
+        self._check_commit()
         planned_ms = self._app.session.until_ms(timeout)
 
         async def waiting(jobs: Jobs) -> View:
@@ -210,6 +215,7 @@ class Job(Generic[R]):
 
     def _doing(self, rule: Callable[[Jobs, str, str | None], Awaitable[T]]) -> Work[T]:
         """Return the work that applies a method of `Jobs` to this job's id and lane."""
+        self._check_commit()
 
         async def work(jobs: Jobs) -> T:
             job = self.id
@@ -233,6 +239,7 @@ class Job(Generic[R]):
             An iterator of `OutputItem` objects, for `for` or `async for`. It yields items as they arrive, and
             ends when the job has finished.
         """
+        self._check_commit()
         return JobOutput(
             self._app.session,
             self.id,
@@ -276,13 +283,13 @@ class Job(Generic[R]):
     def cancel(self, *, force: bool = False) -> State:
         """Cancel the job.
 
-        A job with `graceful_cancel` that has already started can be in any unfinished state until it has
+        A job that has begun its steps can be in any unfinished state until it has
         undone its steps. It finishes as `done` if its last step was already running.
 
         A cancelled job whose `attempts` is 0 never ran.
 
         Args:
-            force: Whether to cancel a job with `graceful_cancel` without letting it undo its steps.
+            force: Whether to cancel the job without letting it undo its steps, which needs no worker.
 
         Returns:
             The resulting state: `"cancelled"`, or the final state that the job already had. It is `"running"`
@@ -294,13 +301,13 @@ class Job(Generic[R]):
     async def acancel(self, *, force: bool = False) -> State:
         """Cancel the job.
 
-        A job with `graceful_cancel` that has already started can be in any unfinished state until it has
+        A job that has begun its steps can be in any unfinished state until it has
         undone its steps. It finishes as `done` if its last step was already running.
 
         A cancelled job whose `attempts` is 0 never ran.
 
         Args:
-            force: Whether to cancel a job with `graceful_cancel` without letting it undo its steps.
+            force: Whether to cancel the job without letting it undo its steps, which needs no worker.
 
         Returns:
             The resulting state: `"cancelled"`, or the final state that the job already had. It is `"running"`
@@ -356,14 +363,14 @@ class Job(Generic[R]):
         """Send a value to the job's `Current.wait` call with the same name.
 
         The signal is on disk when this returns. If the job has not reached the wait yet, the signal is kept
-        until it does. Only the first signal with each name takes effect.
+        until it does. A later signal with the same name replaces it, until the wait has accepted one.
 
         Args:
             name: The name that the job passes to `wait`.
             value: The value for `wait` to return. It is serialized as JSON.
 
         Returns:
-            `False` if an earlier signal with this name had a different value, otherwise `True`.
+            `False` if the wait has already accepted a different value, otherwise `True`.
 
         Raises:
             InvalidRequest: The wait has timed out, or the job has finished without this signal.
@@ -376,14 +383,14 @@ class Job(Generic[R]):
         """Send a value to the job's `Current.wait` call with the same name.
 
         The signal is on disk when this returns. If the job has not reached the wait yet, the signal is kept
-        until it does. Only the first signal with each name takes effect.
+        until it does. A later signal with the same name replaces it, until the wait has accepted one.
 
         Args:
             name: The name that the job passes to `wait`.
             value: The value for `wait` to return. It is serialized as JSON.
 
         Returns:
-            `False` if an earlier signal with this name had a different value, otherwise `True`.
+            `False` if the wait has already accepted a different value, otherwise `True`.
 
         Raises:
             InvalidRequest: The wait has timed out, or the job has finished without this signal.
@@ -445,6 +452,8 @@ class Job(Generic[R]):
         return await self._app.session.acall(self._sending(channel, value, idempotency_key), repeats=True)
 
     def _sending(self, channel: str, value: Any, key: str | None) -> Work[bool]:
+        if key is None:
+            note_send(f"sends a message to job {self.id}")
         bytes_max = self._app.value_bytes_max
         encoded, shape = sent_to_job(value, bytes_max)
         send = partial(
@@ -468,29 +477,25 @@ def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> 
         edits = call.key or call.id
     is_own_message = is_sent and job.is_new and not call.key
     sent = call if is_own_message else None
-    handle: Job[Any] = Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
-    if isinstance(job, Mismatched):
-        handle._mismatched = job  # noqa: SLF001 - of this module
-    return handle
+    return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 
 
-def warn_if_mismatched(job: Enqueued | None) -> None:
-    """Give a TaskWarning if `id=` has found a job that will not do the call's work. It names the program's
-    line only in the caller's thread.
-    """
-    if isinstance(job, Mismatched):
-        text = (
-            f"nothing was enqueued: job {job.id!r} already exists and {job.mismatch}. Use a new id,"
-            " `job.retry()` to run a cancelled job, or debounce= to replace a job"
-        )
-        warn(job.task, job.mismatch, text)
+def note_send(what: str) -> None:
+    """Tell the running job, if any, of a send without an ID. `what` follows "the body"."""
+    if (job := running_job.get()) is not None:
+        job._note_send(what)  # noqa: SLF001 - not for users
 
 
-def with_warnings(jobs: list[Job[R]]) -> list[Job[R]]:
-    """Apply `warn_if_mismatched` to handles that were created in the session's thread, and return them."""
-    for job in jobs:
-        warn_if_mismatched(job._mismatched)  # noqa: SLF001 - of this module
-    return jobs
+def is_replay() -> bool:
+    """Whether the caller is a body that repeats an earlier pass, whose jobs may have been cancelled since."""
+    job = running_job.get()
+    return job is not None and job.is_replaying
+
+
+def was_enqueued(job_id: str) -> bool:
+    """Tell the running job, if any, of an enqueue with an ID. Returns whether an earlier pass has made it."""
+    job = running_job.get()
+    return job is not None and job._has_enqueued(job_id)  # noqa: SLF001 - not for users
 
 
 class Batch(Generic[R]):
@@ -621,6 +626,8 @@ class Batch(Generic[R]):
         await cancel_batch(jobs, self._record or await find_batch(jobs.port, self.id))
 
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
+        for job in self.jobs[:1]:
+            job._check_commit()  # noqa: SLF001 - of this module
         ids = [job.id for job in self.jobs]
         planned_ms = self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
@@ -683,15 +690,3 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
     if task is None:
         return json.decode(status.result)
     return task.signature.decode_result(status.result, status.shape)
-
-
-def warn_if_other(stored: Record | None, own: Record) -> None:
-    """Warn if the `stored` batch with this id has other jobs than the caller's `own`. That is no error, since
-    a caller that runs again may compute other jobs.
-    """
-    if stored is not None and not stored.has_same_jobs(own):
-        template = "batch %s exists with other jobs, so these of %s are not sent"
-        logging.getLogger("millpond").warning(template, own.name, own.task)
-    elif stored is not None and stored.is_cancelled and stored.token != own.token:
-        template = "batch %s exists and was cancelled, so these jobs of %s are not sent"
-        logging.getLogger("millpond").warning(template, own.name, own.task)

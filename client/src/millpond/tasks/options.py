@@ -67,8 +67,8 @@ class _CommonOptions(TypedDict, total=False):
 class TaskOptions(_CommonOptions, ScheduleOptions, total=False):
     """The options of `@app.task`; `App.task` describes them."""
 
-    graceful_cancel: bool | Literal["explicit"]
-    on_unread: Literal["warn", "run_again"]
+    graceful_cancel: Literal["explicit", False]
+    on_unread: Literal["keep", "warn", "run_again"]
 
 
 class BulkOptions(_CommonOptions, total=False):
@@ -103,10 +103,10 @@ class Settings(NamedTuple):
     limit: KeyLimit | None
     is_strict: bool
     """Whether unknown fields in arguments are refused."""
-    is_graceful: bool = False
-    """Whether a cancelled job gets a pass in which it can undo its steps."""
-    is_explicit: bool = False
-    """Whether only the calls in a block of `undoing()` run in that pass."""
+    is_graceful: bool = True
+    """Whether a cancelled job that has begun its steps gets a pass in which it can undo them."""
+    drops_unread: bool = False
+    """Whether the messages that a finished job has not read are only logged."""
     runs_again: bool = False
     """Whether a run that has taken a message, and leaves others unread, is followed by another."""
 
@@ -124,9 +124,12 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
     waits = checked_waits(options.get("retries", RETRIES))
-    graceful = options.get("graceful_cancel", False)
-    if graceful != "explicit" and not isinstance(graceful, bool):
-        raise InvalidConfig(key="graceful_cancel", reason=f"{graceful!r} is not 'explicit', True or False")
+    graceful: object = options.get("graceful_cancel", "explicit")
+    if graceful != "explicit" and graceful is not False:
+        advice = "remove the option, and put the steps that clean up in `with current().undoing():`"
+        raise InvalidConfig(
+            key="graceful_cancel", reason=f"{graceful!r} is not 'explicit' or False; {advice}"
+        )
     fail_on = options.get("fail_on", ())
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
@@ -134,9 +137,9 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     unknown_fields = options.get("unknown_fields", "refuse")
     if unknown_fields not in ("refuse", "ignore"):
         raise InvalidConfig(key="unknown_fields", reason=f"{unknown_fields!r} is not 'refuse' or 'ignore'")
-    on_unread = options.get("on_unread", "warn")
-    if on_unread not in ("warn", "run_again"):
-        raise InvalidConfig(key="on_unread", reason=f"{on_unread!r} is not 'warn' or 'run_again'")
+    on_unread = options.get("on_unread", "keep")
+    if on_unread not in ("keep", "warn", "run_again"):
+        raise InvalidConfig(key="on_unread", reason=f"{on_unread!r} is not 'keep', 'warn' or 'run_again'")
     return Settings(
         info=_info_of(signature, options.get("name", default_name), options),
         is_in_process=run_in == "process",
@@ -146,7 +149,7 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
         limit=_with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
         is_strict=unknown_fields == "refuse",
         is_graceful=bool(graceful),
-        is_explicit=graceful == "explicit",
+        drops_unread=on_unread == "warn",
         runs_again=on_unread == "run_again",
     )
 

@@ -24,13 +24,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from millpond._background import Tasks
 from millpond._core.worker.messages import reason_of
-from millpond.tasks._duplicates import note_original
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._warnings import TaskWarning
-from millpond.tasks.job import with_warnings
+from millpond.tasks._rules.leftovers import keep_rejected
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -212,13 +210,7 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
     async def send(sequence: list[tuple[Row, Prepared]]) -> None:
         for index, (row, job) in enumerate(sequence):
             try:
-                (enqueued,) = await app.sending([job])(jobs)
-                await note_original(job.call, enqueued.id, jobs)
-                with_warnings([enqueued])
-            except (
-                TaskWarning
-            ) as warning:  # a filter has made it an error, but the row must not be sent again
-                _log.warning("%s", warning)
+                await _send_or_keep(app, job, jobs)
             except Exception as error:  # no row may hold up the others, whatever it has
                 failures[row] = error
                 if _is_transient(error):  # the row is sent again soon, and later ones must not overtake it
@@ -227,6 +219,16 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
 
     await jobs.port.together([send(sequence) for sequence in sequences.values()])
     return failures
+
+
+async def _send_or_keep(app: App, job: Prepared, jobs: Jobs) -> None:
+    """Send a job. If its id was used for other work, it must not run once that id is free (rule J19)."""
+    try:
+        await app.sending([job])(jobs)
+    except InvalidRequest as error:
+        if not (job.is_named or (job.batch is not None and job.batch.name)):
+            raise
+        await keep_rejected(jobs, job.call, error.reason)
 
 
 def settle_rows(outbox: Outbox, rows: Sequence[Row], failures: dict[Row, Exception]) -> None:

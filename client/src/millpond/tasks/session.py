@@ -176,9 +176,9 @@ class AppSession:
     def close(self) -> None:
         """Release what is open. The next call opens it again."""
 
-    def expect(self, outboxes: Sequence[Outbox]) -> None:
+    def expect(self, outboxes: Sequence[Outbox], *, at_commit: bool = False) -> None:
         """Note that a job is put in one of these outboxes. The session of a test then relays them, since no
-        worker does.
+        worker does. `at_commit`: before the test's next call, since a test's transaction never commits.
         """
 
     def now_ms(self) -> int:

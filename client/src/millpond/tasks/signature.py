@@ -12,7 +12,6 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 from msgspec import Raw, json
@@ -23,12 +22,11 @@ from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond.tasks._advice import advice_on_arguments
 from millpond.tasks._declared_types import schema_of
-from millpond.tasks._values.classes import Unstorable
+from millpond.tasks._values.classes import ClassMissing, Unstorable, reject
 from millpond.tasks._values.restoring import received_value
 from millpond.tasks._values.shape import Shape, Tell, decode_shape
-from millpond.tasks._values.storing import sent_value, shape_beside
+from millpond.tasks._values.storing import copy_of, lost_value, sent_value, shape_beside
 from millpond.tasks._values.untyped import is_plain, untyped_value
-from millpond.tasks._warnings import warn
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 
 _BINARY: Final = (bytes, bytearray, memoryview)
@@ -71,6 +69,10 @@ class Signature:
             elif parameter.kind is parameter.VAR_KEYWORD:
                 hint = dict[str, hint]  # type: ignore[valid-type] # as above
             self._hints[name] = hint
+        self._rest = next(
+            (it.name for it in self._signature.parameters.values() if it.kind is it.VAR_POSITIONAL), None
+        )
+        """The name of `*args`."""
         self._untyped = {name for name in self._hints if hints.get(name, Any) in (Any, object)}
         """The parameters without a type."""
         self._converters = {
@@ -80,8 +82,6 @@ class Signature:
         if returned in (typing.NoReturn, typing.Never):
             returned = None
         self._result = self._converter("the result", returned)
-        self._tells = {name: partial(self._warn, f"argument {name!r}") for name in self._hints}
-        self._tell_of_result = partial(self._warn, "the result")
         self.parameters = tuple(map(self._described, self._signature.parameters.values()))
         self._required = frozenset(parameter.name for parameter in self.parameters if parameter.is_required)
         kinds = {parameter.kind for parameter in self._signature.parameters.values()}
@@ -95,9 +95,6 @@ class Signature:
             return TaskJson(annotation)
         except TypeError as error:
             raise TypeError(f"{what} of task {self._task}: {error}") from None
-
-    def _warn(self, what: str, difference: str) -> None:
-        warn(self._task, what, f"{what} does not arrive as it was sent: {difference}")
 
     def _reject(self, reason: str) -> None:
         raise InvalidArguments(task=self._task, reason=reason)
@@ -140,45 +137,61 @@ class Signature:
         values: dict[str, Raw] = {}
         shapes: dict[str, Shape] = {}
         for name, value in given.items():
-            data, shape = self._encode_one(name, value, self._tells[name])
+            data, shape = self._encode_one(name, list(value) if name == self._rest else value, _reject_change)
             values[name] = Raw(data)
             if shape is not None:
                 shapes[name] = shape
         arguments = encode(values)
         if not shapes:
             return arguments, NULL
-        tell = partial(self._warn, "the call") if self._untyped.isdisjoint(shapes) else self._reject
-        return arguments, shape_beside(arguments, Shape(parts=shapes), self._bytes_max, tell)
+        return arguments, shape_beside(arguments, Shape(parts=shapes), self._bytes_max, self._reject)
 
     def encode_result(self, result: object) -> tuple[bytes, Raw]:
-        """Return the JSON of a result, and its shape. Raises InvalidRecord."""
-        data, shape = sent_value(result, self._result, self._tell_of_result)
-        return data, shape_beside(data, shape, self._bytes_max, self._tell_of_result)
+        """Return the JSON of a result, and its shape. Raises InvalidRecord.
+
+        The job's work is done, and nobody may read its result. So one that its annotation cannot restore gets
+        a copy with its types, and if that is impossible too, only its readers get an error.
+        """
+        differences: list[str] = []
+        data, shape = sent_value(result, self._result, differences.append)
+        if differences:
+            shape = lost_value(result, differences[0])
+            with suppress(Unstorable):
+                shape = Shape(copy=copy_of(result))
+        differences.clear()
+        encoded = shape_beside(data, shape, self._bytes_max, differences.append)
+        return data, Raw(encode(lost_value(result, differences[0]))) if differences else encoded
 
     def decode_result(self, result: Raw, shape: Raw) -> Any:
-        return received_value(self._result.decode(bytes(result)), decode_shape(shape), self._result)
+        """Raises InvalidRecord."""
+        decoded = decode_shape(shape)
+        try:
+            if decoded is not None and decoded.lost:
+                reject(decoded.lost)
+            return received_value(self._result.decode(bytes(result)), decoded, self._result)
+        except (Unstorable, ClassMissing) as error:
+            raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 
-    def has_extra_fields(self, arguments: bytes) -> bool:
-        """Whether encoded arguments have a field that their annotation lacks, as an instance of a subclass
-        may. Even a worker of this release would refuse that. It warns of the field.
-        """
+    def check_fields(self, arguments: bytes) -> None:
+        """Raise InvalidArguments if an argument has a field that its annotation lacks, which workers reject."""
         if not self._is_strict:
-            return False
+            return
         if b":{" not in arguments and b":[" not in arguments:  # only scalars, which have no fields
-            return False
+            return
         for name, raw in _decode_object(arguments).items():
             try:
                 if name not in self._untyped and (data := bytes(raw)).startswith((b"{", b"[")):
                     decode_strictly(self._converters[name], data)
             except ValueError as error:
-                self._tells[name](f"workers drop what its annotation lacks: {error}")
-                return True
-        return False
+                reason = (
+                    f'{error}; annotate it with its type, or set unknown_fields="ignore" to drop such fields'
+                )
+                raise InvalidArguments(task=self._task, argument=name, reason=reason) from None
 
     def _encode_one(self, name: str, value: Any, tell: Tell) -> tuple[bytes, Shape | None]:
         converter = self._converters[name]
         try:
-            if name in self._untyped and not is_plain(value):
+            if name in self._untyped and not is_plain(value, (list,)):
                 return untyped_value(value)
             if name in self._untyped or (type(value) is self._hints[name] and type(value) in _EXACT):
                 return converter.encode(value), None
@@ -228,5 +241,9 @@ class Signature:
 
     def _restored(self, name: str, read: Any, shape: Shape) -> Any:
         if shape.is_untyped and shape.copy and name not in self._untyped:  # a deploy added an annotation
-            return received_value(read, shape.copy[1], self._converters[name], self._tells[name])
-        return received_value(read, shape, self._converters[name])
+            return received_value(read, shape.copy[1], self._converters[name])
+        return received_value(read, shape, self._converters[name], keeps_tuples=True)
+
+
+def _reject_change(difference: str) -> None:
+    reject(f"it would not arrive as it is: {difference}")

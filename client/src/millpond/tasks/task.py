@@ -27,12 +27,11 @@ from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, enco
 from millpond._jobs.ids import beside_key
 from millpond.tasks._advice import missing_attribute, with_checked_options
 from millpond.tasks._raised import running_job
-from millpond.tasks._rules.batches import Planned, Record, enqueue_batch, plan
+from millpond.tasks._rules.batches import Planned, Record, check_same_work, enqueue_batch, plan
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.schemas import Declaration
-from millpond.tasks._warnings import warn
-from millpond.tasks.deferral import Deferral, Deferred, deferral_of
-from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_mismatched, warn_if_other
+from millpond.tasks.deferral import Deferral, Deferred, adefault_deferral, default_deferral, deferral_of
+from millpond.tasks.job import Batch, Job, batch_of, is_replay, job_of, note_send, was_enqueued
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
@@ -69,6 +68,7 @@ class Prepared(Struct, frozen=True):
     is_named: bool = False
     """Whether the caller has chosen the id, which another job may have."""
     batch: Record | None = None
+    keeps_existing: bool = False
 
     @property
     def id(self) -> str:
@@ -98,7 +98,10 @@ class Bound(Generic[P, R]):
     `Bound`.
     """
 
-    def __init__(self, task: Task[P, R], options: Options, deferral: Deferral | None = None) -> None:
+    def __init__(
+        self, task: Task[P, R], options: Options, deferral: Deferral | Literal[False] | None = None
+    ) -> None:
+        """Without a `deferral`, jobs wait for an open Django transaction. False sends them immediately."""
         self._task = task
         self._options = options
         self._deferral = deferral
@@ -117,6 +120,7 @@ class Bound(Generic[P, R]):
         queue: str | None = None,
         id: str | None = None,  # noqa: A002 - the id that the job gets
         debounce: Duration | None = None,
+        keep_existing: bool | None = None,
         after_commit: object = None,
         outbox: object = None,
     ) -> Bound[P, R]:
@@ -137,17 +141,19 @@ class Bound(Generic[P, R]):
             ttl: How long after its due time the job expires, unless it is running, has finished or has waited
                 in a step.
             priority: Overrides the task's priority.
-            queue: Overrides the task's queue. `limit` and `rate` are enforced per queue, so choosing another
-                queue for a task that has them emits a `TaskWarning`. The task's `fair` applies there only if
-                one of that queue's own tasks has `fair`, or if the queue has no tasks of its own.
+            queue: Overrides the task's queue, unless the task has a `limit` or a `rate`. The task's `fair`
+                applies there only if one of that queue's own tasks has `fair`, or if the queue has no tasks
+                of its own.
             id: The job's ID, up to 200 characters. While a job with this ID is retained, `enqueue` returns
-                that job, with a `TaskWarning` if it has different arguments or was cancelled. If another task
-                started that job, `enqueue` raises `InvalidRequest`. For `enqueue_many`, this is the batch's
-                ID.
+                that job if it has the same task and arguments and was not cancelled. Otherwise it raises
+                `InvalidRequest`. For `enqueue_many`, this is the batch's ID.
             debounce: A delay that restarts with every call. The call replaces the waiting job with the same
                 `id`, or else the same unique key, or else the same arguments. If that job has already
                 started, the task runs once more.
-            after_commit: `True` sends the job after the current Django transaction commits. For a non-default
+            keep_existing: Return the task's job or batch with this `id` even if it has different arguments or
+                was cancelled.
+            after_commit: In a Django transaction, a job goes through the outbox by default. `False` sends it
+                immediately. `True` sends it after the commit, and loses it if that fails. For a non-default
                 database, pass its connection or alias.
             outbox: A Django connection, or a SQLAlchemy session or connection. The job is stored in its
                 transaction, and workers relay it after the commit.
@@ -168,17 +174,18 @@ class Bound(Generic[P, R]):
             "queue": queue,
             "id": id,
             "debounce": debounce,
+            "keep_existing": keep_existing,
         }
         changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         bound = Bound(self._task, replace(self._options, **changes), deferral)
         if queue is not None:
-            _warn_of_split_limit(self._task, queue)
+            _check_one_queue(self._task, queue)
         return bound
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Create a job that runs the task with these arguments.
 
-        The job is on disk when this returns, unless `after_commit` or `outbox` defers it. If the call times
+        The job is on disk when this returns, unless it waits for a database transaction. If the call times
         out, the job may still have been created, so set `using(id=…)` on a call that you might repeat. In a
         coroutine, use `aenqueue`.
 
@@ -191,9 +198,9 @@ class Bound(Generic[P, R]):
             to that job and `Job.is_new` is `False`.
 
         Raises:
-            InvalidArguments: The arguments do not match the function's signature or annotations, or are too
-                large.
-            InvalidRequest: The `id` from `using` belongs to another task's job.
+            InvalidArguments: The arguments do not match the function's signature or annotations, would not
+                arrive as they are, or are too large.
+            InvalidRequest: The `id` from `using` was used for other work, or its job was cancelled.
             ClusterUnavailable: No broker is reachable. Other errors from sending a record can be raised too.
 
         Example:
@@ -212,7 +219,7 @@ class Bound(Generic[P, R]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Create a job that runs the task with these arguments.
 
-        The job is on disk when this returns, unless `after_commit` or `outbox` defers it. If the call times
+        The job is on disk when this returns, unless it waits for a database transaction. If the call times
         out, the job may still have been created, so set `using(id=…)` on a call that you might repeat.
 
         Args:
@@ -224,31 +231,47 @@ class Bound(Generic[P, R]):
             to that job and `Job.is_new` is `False`.
 
         Raises:
-            InvalidArguments: The arguments do not match the function's signature or annotations, or are too
-                large.
-            InvalidRequest: The `id` from `using` belongs to another task's job.
+            InvalidArguments: The arguments do not match the function's signature or annotations, would not
+                arrive as they are, or are too large.
+            InvalidRequest: The `id` from `using` was used for other work, or its job was cancelled.
             ClusterUnavailable: No broker is reachable. Other errors from sending a record can be raised too.
         """
         call = self._call(args, kwargs)
-        if self._deferral is not None:
-            deferred = self._deferred([call])
-            await self._deferral.aadd(deferred)
+        if self._is_repeat(call):
+            return Job(self._task.app, call.id)
+        if deferral := await adefault_deferral(self._task) if self._deferral is None else self._deferral:
+            deferred = self._deferred([call], deferral)
+            await deferral.aadd(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # as in `submit`
-            return self._named_job(call, await session.acall(self._submit(call)))
+            return self._job(call, await session.acall(self._submit(call)))
         return self._job(call, await session.aenqueue(call, self._submit(call)))
 
     def submit(self, call: TaskCall) -> Job[R]:
         # Adapters call this with the call of a prepared job.
-        if self._deferral is not None:
-            deferred = self._deferred([call])
-            self._deferral.add(deferred)
+        if self._is_repeat(call):
+            return Job(self._task.app, call.id)
+        if deferral := default_deferral(self._task) if self._deferral is None else self._deferral:
+            deferred = self._deferred([call], deferral)
+            deferral.add(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # another job may have this id, so the fast path cannot send it
-            return self._named_job(call, session.call(self._submit(call)))
+            return self._job(call, session.call(self._submit(call)))
         return self._job(call, session.enqueue(call, self._submit(call)))
+
+    def _is_repeat(self, call: TaskCall) -> bool:
+        """Whether the caller is a body that has enqueued this job in an earlier pass. Raises Suspended."""
+        if self._options.id is not None:
+            return was_enqueued(call.id)
+        if call.is_follow_up:
+            note_send(f"enqueues {call.task}")
+        return False
+
+    @property
+    def _keeps_existing(self) -> bool:
+        return self._options.id is not None and (self._options.keep_existing or is_replay())
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
         """Validate the arguments and assign a job ID, without enqueueing anything.
@@ -264,11 +287,15 @@ class Bound(Generic[P, R]):
                 large.
             InvalidConfig: `after_commit` or `outbox` was set with `using`.
         """
-        if self._deferral is not None:
+        if self._deferral:
             raise InvalidConfig(
                 key="using", reason="after_commit= and outbox= are for the calls that enqueue"
             )
-        return Prepared(self._task.app.name, self._call(args, kwargs), is_named=self._options.id is not None)
+        call = self._call(args, kwargs)
+        is_named = self._options.id is not None
+        if not is_named and (job := running_job.get()) is not None and job.step_name is None:
+            job._sent().prepared.add(call.id)  # noqa: SLF001 - not for users
+        return Prepared(self._task.app.name, call, is_named=is_named, keeps_existing=self._keeps_existing)
 
     def later(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
         """Build a call for another job or a batch to start later.
@@ -300,8 +327,8 @@ class Bound(Generic[P, R]):
         All arguments are validated before any job is sent. If the call fails with a cluster error, some of
         the jobs may still run, but `then` runs only if all were sent.
 
-        With `using(id=…)`, the call is safe to repeat and sends only the missing jobs. Repeating it with
-        different arguments logs a warning. In a coroutine, use `aenqueue_many`.
+        With `using(id=…)`, the call is safe to repeat and sends only the missing jobs. In a coroutine,
+        use `aenqueue_many`.
 
         Args:
             calls: For each job, a tuple of positional arguments or a dict of keyword arguments.
@@ -317,15 +344,17 @@ class Bound(Generic[P, R]):
             InvalidArguments: An item of `calls` does not match the function's signature or annotations.
             InvalidConfig: `errors` is invalid, `debounce` is set, or `then` belongs to another app or to a
                 `unique` task.
-            InvalidRequest: A batch with this ID exists and belongs to another task, or has different
-                arguments and was only partly sent.
+            InvalidRequest: A batch with this ID exists and has other jobs or was cancelled. With
+                `keep_existing`, only if it belongs to another task, or has other jobs and was only partly
+                sent.
         """
         planned = self._planned(calls, then, errors)
-        if self._deferral is None:
+        deferral = default_deferral(self._task) if self._deferral is None else self._deferral
+        if not deferral:
             return self._task.app.session.call(self._submit_many(planned))
-        deferred, batch = self._deferred_many(planned)
+        deferred, batch = self._deferred_many(planned, deferral)
         if deferred.prepared:
-            self._deferral.add(deferred)
+            deferral.add(deferred)
         return batch
 
     async def aenqueue_many(
@@ -336,8 +365,7 @@ class Bound(Generic[P, R]):
         All arguments are validated before any job is sent. If the call fails with a cluster error, some of
         the jobs may still run, but `then` runs only if all were sent.
 
-        With `using(id=…)`, the call is safe to repeat and sends only the missing jobs. Repeating it with
-        different arguments logs a warning.
+        With `using(id=…)`, the call is safe to repeat and sends only the missing jobs.
 
         Args:
             calls: For each job, a tuple of positional arguments or a dict of keyword arguments.
@@ -353,15 +381,17 @@ class Bound(Generic[P, R]):
             InvalidArguments: An item of `calls` does not match the function's signature or annotations.
             InvalidConfig: `errors` is invalid, `debounce` is set, or `then` belongs to another app or to a
                 `unique` task.
-            InvalidRequest: A batch with this ID exists and belongs to another task, or has different
-                arguments and was only partly sent.
+            InvalidRequest: A batch with this ID exists and has other jobs or was cancelled. With
+                `keep_existing`, only if it belongs to another task, or has other jobs and was only partly
+                sent.
         """
         planned = self._planned(calls, then, errors)
-        if self._deferral is None:
+        deferral = await adefault_deferral(self._task) if self._deferral is None else self._deferral
+        if not deferral:
             return await self._task.app.session.acall(self._submit_many(planned))
-        deferred, batch = self._deferred_many(planned)
+        deferred, batch = self._deferred_many(planned, deferral)
         if deferred.prepared:
-            await self._deferral.aadd(deferred)
+            await deferral.aadd(deferred)
         return batch
 
     def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], job_id: str = "") -> TaskCall:
@@ -389,42 +419,42 @@ class Bound(Generic[P, R]):
         if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
             call = structs.replace(call, is_follow_up=True)
         task.slot_of(call)  # arguments that do not fit a limit's template raise here, and not in the worker
-        if task.signature.has_extra_fields(arguments):  # no worker would take the job if it were strict
-            return structs.replace(call, is_strict=False)
+        task.signature.check_fields(arguments)
         return call
 
     def _submit(self, call: TaskCall) -> Work[Enqueued]:
         """Return the work that enqueues one job on the normal path."""
-        return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
+        keeps = self._keeps_existing
+        return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None, keeps_existing=keeps)
 
     def _job(self, call: TaskCall, job: Enqueued) -> Job[R]:
         return job_of(self._task.app, call, job)
 
-    def _named_job(self, call: TaskCall, job: Enqueued) -> Job[R]:
-        warn_if_mismatched(job)
-        return self._job(call, job)
-
     def _deferred(
-        self, calls: Sequence[TaskCall], then: TaskCall | None = None, batch: Record | None = None
+        self,
+        calls: Sequence[TaskCall],
+        deferral: Deferral,
+        then: TaskCall | None = None,
+        batch: Record | None = None,
     ) -> Deferred:
         """Return jobs for the deferral to hold back. `then` and `batch` are those of a batch's members."""
         app = self._task.app
         is_named = self._options.id is not None and batch is None
-        prepared = [Prepared(app.name, call, then, is_named, batch) for call in calls]
-        is_in_outbox = self._deferral is not None and self._deferral.is_outbox
-        return Deferred(app, prepared, is_coming=is_in_outbox)
+        keeps = self._keeps_existing
+        prepared = [Prepared(app.name, call, then, is_named, batch, keeps) for call in calls]
+        return Deferred(app, prepared, is_coming=deferral.is_outbox)
 
-    def _deferred_many(self, planned: Planned) -> tuple[Deferred, Batch[R]]:
+    def _deferred_many(self, planned: Planned, deferral: Deferral) -> tuple[Deferred, Batch[R]]:
         """Return the jobs of a batch for the deferral to hold back, and the batch's handle."""
         record, calls, then = planned
         if then is None:
-            continuation = self._deferred([], None, record)
+            continuation = self._deferred([], deferral, None, record)
             then_job = None
         else:
-            continuation = self._deferred([then], None, record)
+            continuation = self._deferred([then], deferral, None, record)
             then_job = continuation.jobs[0]
         if calls:  # each member carries the continuation
-            deferred = self._deferred(calls, then, record)
+            deferred = self._deferred(calls, deferral, then, record)
         else:
             deferred = continuation
         members = deferred.jobs[: len(calls)]
@@ -444,6 +474,8 @@ class Bound(Generic[P, R]):
                 raise InvalidConfig(key="then", reason=reason)
         # "member" only saves making an id for each call, since `plan` gives the members their ids.
         calls = [self._call(*self._split(item, index), "member") for index, item in enumerate(items)]
+        if self._options.id is None and (calls or then):
+            note_send(f"enqueues a batch of {self._task.name}")
         return plan(
             calls,
             then.call if then else None,
@@ -455,6 +487,7 @@ class Bound(Generic[P, R]):
 
     def _submit_many(self, planned: Planned) -> Work[Batch[R]]:
         """Return the work that enqueues a batch, or finds the earlier batch with the same id."""
+        keeps_existing = self._keeps_existing
 
         async def submit(jobs: Jobs) -> Batch[R]:
             app = self._task.app
@@ -465,7 +498,8 @@ class Bound(Generic[P, R]):
             has_other_name = record.task not in ("", planned.record.task)
             if has_other_name and not is_compared and app.find_task(record.task) is not self._task:
                 raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
-            warn_if_other(record, planned.record)
+            if not keeps_existing:
+                check_same_work(record, planned.record)
             members = [Job[R](app, job.id, record.lane, is_new=job.is_new) for job in enqueued]
             return batch_of(app, record, members, is_new=record.token == planned.record.token)
 
@@ -545,15 +579,16 @@ class AsyncTask(Task[P, R]):
         def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...  # type: ignore[override] # that is its purpose
 
 
-def _warn_of_split_limit(task: Task[Any, Any], queue: str) -> None:
+def _check_one_queue(task: Task[Any, Any], queue: str) -> None:
     info = task.settings.info
     is_limited = task.settings.limit is not None or info.rate is not None
     if is_limited and queue != info.queue:
-        text = (
-            f"limit= and rate= are counted per queue, so its jobs in {queue!r} run in addition to those in"
-            f" {info.queue!r}. Keep them in one queue, and use priority= for urgent jobs"
+        reason = (
+            f"limit= and rate= of {task.name} are counted per queue, so its jobs have to stay in"
+            f" {info.queue!r}."
+            " Use priority= for urgent jobs, or define another task for another queue"
         )
-        warn(task.name, "queue", text)
+        raise InvalidConfig(key="queue", reason=reason)
 
 
 def declaration_of(task: Task[Any, Any], *, has_outbox: bool = False) -> Declaration:

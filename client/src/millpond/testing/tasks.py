@@ -25,15 +25,16 @@ from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.status import JOB, JobInfo, Progress, Status, status_in, time_of
 from millpond.tasks import body, session
 from millpond.tasks._bulk import BulkTask
+from millpond.tasks._databases import django_transactions
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import import_all
+from millpond.tasks._raised import running_job
 from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, Ended
 from millpond.tasks._rules.describing import progress_key
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import call_in
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._rules.releases import declare_alone
-from millpond.tasks._warnings import forget_warnings, log_unread
 from millpond.tasks._working.bulk_in_memory import companions_of, run_together
 from millpond.tasks._working.failures import (
     call_async,
@@ -47,7 +48,7 @@ from millpond.tasks.app import App, apps
 from millpond.tasks.backends._memory_owner import driven
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
 from millpond.tasks.context import Current
-from millpond.tasks.handling import RunBody, attempt
+from millpond.tasks.handling import RunBody, attempt, drops_unread
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import AppSession, Work
@@ -132,7 +133,6 @@ class TasksInMemory:
     def __enter__(self) -> Self:
         self._stack.callback(setattr, session, "in_tests", session.in_tests)
         session.in_tests = self._session_of
-        forget_warnings()
         return self
 
     def __exit__(
@@ -295,16 +295,23 @@ class _MemorySession(AppSession):
         """Whether its lifespans have begun."""
         self._expired: list[Status] = []
         self._attempts = Attempts(
-            self.jobs, "test", find=app.find_info, tell=self._expired.append, on_unread=log_unread
+            self.jobs,
+            "test",
+            find=app.find_info,
+            tell=self._expired.append,
+            drops_unread=partial(drops_unread, app),
         )
         self._loop = loop
         self._outboxes: dict[Outbox, None] = {}
+        self._awaits_commit = False
 
     def call(self, work: Work[T], *, repeats: bool = False) -> T:
+        _driven(self._relay_after_commit())
         return _driven(work(self.jobs))
 
     async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
         await self.declare()  # for the calls of `TaskAdmin`
+        await _awaited(self._relay_after_commit())
         return await _awaited(work(self.jobs))
 
     def new_lock(self) -> AbstractAsyncContextManager[object]:
@@ -370,8 +377,14 @@ class _MemorySession(AppSession):
         for message, due_ms in self.port.ticks():
             await self._attempts.handle_other(decode_call(message.sent.value), message, due_ms)
 
-    def expect(self, outboxes: Sequence[Outbox]) -> None:
+    def expect(self, outboxes: Sequence[Outbox], *, at_commit: bool = False) -> None:
         self._outboxes |= dict.fromkeys(outboxes)
+        self._awaits_commit |= at_commit
+
+    async def _relay_after_commit(self) -> None:
+        if self._awaits_commit and running_job.get() is None and not django_transactions():
+            self._awaits_commit = False
+            await self.relay()
 
     async def relay(self) -> None:
         """Send the jobs in the outboxes that the test has used. An asynchronous outbox is relayed only in an

@@ -51,10 +51,12 @@ class TopicResponse(_message.Message):
     def __init__(self, topic: _Optional[_Union[_metadata_pb2.Topic, _Mapping]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class DeleteTopicRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "discard_jobs")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_JOBS_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    discard_jobs: bool
+    def __init__(self, name: _Optional[str] = ..., discard_jobs: bool = ...) -> None: ...
 
 class DeleteTopicResponse(_message.Message):
     __slots__ = ("version",)

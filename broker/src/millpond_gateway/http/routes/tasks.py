@@ -82,7 +82,8 @@ class Tasks(msgspec.Struct, kw_only=True):
 
 class NewJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """A job of a task, with its arguments by name. `delay`, `ttl` and `debounce` are seconds. With the `id`
-    of a job that is still kept, no other is made.
+    of a job that is still kept, no other is made. If that job has other arguments or was cancelled, the
+    status is 400, unless `keep_existing` is true.
     """
 
     task: str
@@ -94,6 +95,7 @@ class NewJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     queue: str | None = None
     id: str | None = None
     debounce: Seconds | None = None
+    keep_existing: bool = False
 
 
 class EnqueuedJob(msgspec.Struct, kw_only=True):
@@ -272,7 +274,7 @@ class ShowJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class CancelJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """With `force`, a job whose task has `graceful_cancel` ends without undoing its steps."""
+    """With `force`, a job ends without undoing its steps."""
 
     force: bool = False
 
@@ -298,7 +300,7 @@ class NewSignal(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class SentSignal(msgspec.Struct, kw_only=True):
-    """`counts` is false if an earlier signal of this name had another value."""
+    """`counts` is false if the job has accepted an earlier signal of this name with another value."""
 
     counts: bool
 
@@ -372,6 +374,7 @@ async def enqueue(gateway: Gateway, call: HttpCall) -> EnqueuedJob:
             queue=new.queue,
             id=call.key if new.id is None else new.id,
             debounce=new.debounce,
+            keep_existing=new.keep_existing,
         )
     except TypeError as error:  # the SDK's error for options that exclude each other
         if isinstance(error, MillpondError):
@@ -475,7 +478,7 @@ async def show_job(gateway: Gateway, call: HttpCall) -> Job:
 async def cancel_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
     """Cancel a job. One that has not begun never does; a running one is told to stop.
 
-    A job with `graceful_cancel` that has begun stays unfinished until it has undone its steps.
+    A job that has begun its steps stays unfinished until it has undone them.
     """
     state = await (await tasks_of(gateway, call)).cancel(call.path.job, force=call.query.force)
     return ChangedJob(id=call.path.job, state=state)
@@ -488,7 +491,9 @@ async def retry_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
 
 
 async def signal_job(gateway: Gateway, call: HttpCall) -> SentSignal:
-    """Send a signal to a job with steps. It is kept until the job asks for it, and can be repeated."""
+    """Send a signal to a job with steps. It is kept until the job asks for it, and can be replaced until
+    then.
+    """
     tasks = await tasks_of(gateway, call)
     return SentSignal(counts=await tasks.signal(call.path.job, call.body.name, call.body.value))
 

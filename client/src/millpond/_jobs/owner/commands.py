@@ -39,6 +39,8 @@ class Delivery(Struct, frozen=True, omit_defaults=True):
     is_redriven: bool = False
     trace: tuple[str, str] | None = None
     baggage: str = ""
+    is_graceful: bool = False
+    """Whether a cancellation has to let the job undo its steps, once it has begun any (rule J13)."""
 
     @property
     def rank(self) -> Rank:
@@ -133,7 +135,7 @@ class Cancel(_Command, frozen=True):
     round: int = 0
     """For a child: the parent's round that is cancelled."""
     force: bool = False
-    """Whether a job with `graceful_cancel` ends without a further pass."""
+    """Whether a job with steps ends without a further pass."""
 
 
 class Withdrawn(_Command, frozen=True):
@@ -231,7 +233,8 @@ class Begin(_Command, frozen=True):
     starts_stored_since_ms: int | None = None
     """For a job without retries: since when every worker stores such starts (rule Q6)."""
     is_graceful: bool = False
-    """Whether the job's task has `graceful_cancel`."""
+    """Whether the job is graceful even before its first step. Only workers of feature level 26 ask for that.
+    """
 
 
 class Store(_Command, frozen=True):
@@ -250,6 +253,8 @@ class Store(_Command, frozen=True):
     """
     cancels: str = ""
     """The step whose unfinished children are to be cancelled."""
+    announces_steps: bool = False
+    """Whether a step's function is about to run, so that the job has steps even without entries."""
 
 
 class Emit(_Command, frozen=True):
@@ -467,11 +472,11 @@ class Described(_Answer, frozen=True):
 
     status: Status
     unread: dict[str, int] | None = None
-    """If the command has made a job with steps done: how many messages are unread in each channel."""
+    """For a worker whose job is done: how many messages are unread in each channel."""
 
 
 class Signalled(_Answer, frozen=True):
-    """The signal is stored. It does not count if an earlier one had another value."""
+    """The signal is stored. It does not count if a wait has accepted an earlier one with another value."""
 
     counts: bool
     legacy_call: TaskCall | None = field(default=None, name="released_call")

@@ -147,6 +147,14 @@ def _with_steps(status: Status, trace: tuple[str, str] | None, baggage: str = ""
     return replace(status, has_steps=True, owned=owned)
 
 
+def _with_steps_of(status: Status, delivery: Delivery) -> Status:
+    """As `_with_steps`, for steps that this delivery has begun. A cancellation then lets the job undo them."""
+    status = _with_steps(status, delivery.trace, delivery.baggage)
+    if delivery.is_graceful and not owned_of(status).is_graceful:
+        return with_owned(status, is_graceful=True)
+    return status
+
+
 # --- beginning ------------------------------------------------------------------------------------------
 
 
@@ -175,7 +183,7 @@ def begin(change: Change, command: Begin) -> Answer:
     if status.phase != "open":
         if status is not stored:
             status = save(change, status)
-        return described(status)
+        return _with_unread(change, status)
     if status.has_later_attempt_than(delivery.rank):
         return Overtaken()
     # A repeat of the command may come while the body runs, and must not end the job.
@@ -184,7 +192,10 @@ def begin(change: Change, command: Begin) -> Answer:
         return described(end(change, final))
 
     # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
-    is_graceful = command.is_graceful or (status.is_undoing and owned_of(status).is_graceful)
+    was_graceful = owned_of(status).is_graceful
+    has_begun_steps = was_graceful or status.is_undoing or status.call.is_resumed
+    is_graceful = command.is_graceful or (delivery.is_graceful and has_begun_steps)
+    is_graceful |= status.is_undoing and was_graceful
     is_noted = status.owned is not None and status.owned.is_graceful == is_graceful
     if not is_noted and (is_graceful or not status.is_plain):
         status = with_owned(status, is_graceful=is_graceful)
@@ -194,11 +205,19 @@ def begin(change: Change, command: Begin) -> Answer:
     return Admitted(stored and without_values(stored), first_page(change, status))
 
 
+def _with_unread(change: Change, status: Status) -> Answer:
+    """Describe a job for its worker, which keeps a done job's unread messages before it acknowledges."""
+    if status.phase != "done" or not status.has_steps:
+        return described(status)
+    return replace(described(status), unread=Channels(Steps.of(change, status)).count_unread())
+
+
 def _ended_before_start(change: Change, status: Status, command: Begin) -> Status | None:
     """Return the final status of a job that was cancelled or has expired while its message waited."""
     if status.is_cancel_requested:
         return cancelled(status, change.now_ms, may_have_run=command.may_have_run)
-    if status.needs_graceful_worker and not command.is_graceful:  # this body does not expect JobCancelled
+    expects_cancellation = command.is_graceful or command.delivery.is_graceful
+    if status.needs_graceful_worker and not expects_cancellation:
         return cancelled(status, change.now_ms, may_have_run=True)
     if has_expired(status.call, change.now_ms) and not command.delivery.is_redriven:
         return status.ended("expired", change.now_ms)
@@ -271,9 +290,11 @@ def store(change: Change, command: Store) -> Answer:
         steps.head.last_store = f"{delivery.id}:{command.number or command.seen}"
         steps.append(entries, command.attempt)
         steps.save()
-        status = _with_steps(_held_by(status, delivery), delivery.trace, delivery.baggage)
+        status = _with_steps_of(_held_by(status, delivery), delivery)
         if status != stored:
             save(change, status)
+    elif command.announces_steps:
+        status = save(change, _with_steps_of(_held_by(status, delivery), delivery))
     if command.cancels and (children := steps.children(command.cancels)):
         status = save(change, with_uncancelled(status, children))
     if status.needs_graceful_worker:  # its entries count, and another pass undoes them
@@ -370,7 +391,7 @@ def _appended(change: Change, status: Status, entries: Sequence[Entry], delivery
     steps.save()
     if delivery is None:
         return _with_steps(status, None)
-    return _with_steps(status, delivery.trace, delivery.baggage)
+    return _with_steps_of(status, delivery)
 
 
 def suspend(change: Change, command: Suspend) -> Answer:
@@ -386,7 +407,7 @@ def suspend(change: Change, command: Suspend) -> Answer:
     if status.phase != "open" or not _may_change(status, delivery):
         return Overtaken()
     change.require("send", status.call)
-    status = _with_steps(status, delivery.trace, delivery.baggage)
+    status = _with_steps_of(status, delivery)
     if outcome.entries:
         status = _appended(change, status, outcome.entries, None)
     status = replace(status, progress=outcome.progress or status.progress)
@@ -543,9 +564,7 @@ def peek(change: Change, command: Peek) -> Answer:
 
 
 def signal(change: Change, command: Signal) -> Answer:
-    """Store a signal and wake the job, unless an earlier signal of that name or the wait's deadline came
-    first.
-    """
+    """Store a signal and wake the job, unless the wait has accepted an earlier one or is past its deadline."""
     name = command.name
     value = command.value
     if len(value) > (bytes_max := change.value_bytes_max):
@@ -564,9 +583,13 @@ def signal(change: Change, command: Signal) -> Answer:
     steps = Steps.of(change, status)
     known = steps.signal(name)
     legacy_call = _call_if_legacy_may_run(status)
-    if known is not None and known.state == "sent":
-        return Signalled(known.digest == digest_of(value), legacy_call)
-    if status.is_final:
+    replaces = known is not None and known.state == "sent"
+    if known is not None and replaces:
+        is_same = known.digest == digest_of(value)
+        if is_same or not known.is_replaceable or (status.is_final and status.phase != "failed"):
+            return Signalled(is_same, legacy_call)
+        change.require("send", status.call)
+    elif status.is_final:
         return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
     if known is not None:
         # The deadline holds by the owner's clock, also if no worker has stored the timeout yet.
@@ -579,7 +602,8 @@ def signal(change: Change, command: Signal) -> Answer:
     change.partition.check_space(len(value), "follow-ups")
 
     steps.head.has_unshared_signal = True
-    steps.append([Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape)])
+    sent = Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape, index=int(replaces))
+    steps.append([sent])
     steps.save()
     status = woken(change, _with_steps(status, command.trace))
     if status != stored:
@@ -634,7 +658,7 @@ def finish(change: Change, command: Finish) -> Answer:
     if status is None:
         return Unknown()
     if status.is_final:
-        return described(status)
+        return _with_unread(change, status)
     if outcome.is_fenced and not _may_change(status, delivery):
         return Overtaken()
 

@@ -254,7 +254,8 @@ def _found_by_id(change: Change, status: Status, call: TaskCall, request: Reques
         watch(change, status, request.watcher)
     is_same_call = status.call.enqueued_ms == call.enqueued_ms
     accepted = Accepted(call.id)
-    if request.is_named and not call.is_debounced:
+    is_sent_again = request.is_stored and is_same_call and status.call.arguments == call.arguments
+    if request.is_named and not (call.is_debounced or is_sent_again):
         accepted = Accepted(call.id, mismatch=mismatch_of(status, call))
     may_come_again = request.is_stored and request.is_named
     if may_come_again and not is_same_call:  # the job may be forgotten by then, so a note has to answer

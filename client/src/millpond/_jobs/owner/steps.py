@@ -78,7 +78,7 @@ class Head(Struct, omit_defaults=True):
     """The chunks from this number up to `first_slot` are of earlier runs, and are still to be deleted."""
     size_bytes: int = 0
     signals: int = 0
-    """How many signals the current run has got."""
+    """How many signals the current run has got, including those that were replaced."""
     has_unshared_signal: bool = False
     """Whether the job has a signal that legacy callers may not find in their history (rule J9)."""
     wakes: int = 0
@@ -114,6 +114,8 @@ class SignalState(Struct, frozen=True, omit_defaults=True):
     state: Literal["waiting", "sent", "timed_out"]
     until_ms: int | None = None
     digest: str = ""
+    is_replaceable: bool = False
+    """Whether no wait has accepted the signal. That is unknown for one from before feature level 27."""
 
 
 class Group(Struct, omit_defaults=True):
@@ -253,7 +255,7 @@ class Steps:
 
     def _take(self, entry: Entry) -> bool:
         """Note an entry in the states of signals and groups. Returns False if it has lost a race."""
-        if entry.kind == "signal" and entry.state in ("waiting", "sent", "timed_out"):
+        if entry.kind == "signal" and entry.state in ("waiting", "sent", "timed_out", "done"):
             return self._take_for_signal(entry)
         if entry.state == "drop":
             self.head.generation = max(self.head.generation, entry.index + 1)
@@ -304,11 +306,16 @@ class Steps:
         return self._signals(name).get(name)
 
     def _take_for_signal(self, entry: Entry) -> bool:
-        """Note the start of a wait, a signal or a timeout. Returns False if the entry has lost the race."""
+        """Note a signal, or the start or the end of its wait. Returns False if the entry has lost the race."""
         signals = self._signals(entry.name)
         known = signals.get(entry.name)
-        is_decided = known is not None and known.state != "waiting"
-        if entry.state == "waiting":
+        replaces = entry.state == "sent" and entry.index > 0
+        is_decided = known is not None and known.state != "waiting" and not replaces
+        if entry.state == "done":
+            if known is None or not known.is_replaceable:
+                return True
+            signals[entry.name] = replace(known, is_replaceable=False)
+        elif entry.state == "waiting":
             if known is not None:
                 return True
             signals[entry.name] = SignalState("waiting", entry.until_ms)
@@ -316,7 +323,7 @@ class Steps:
             # The first of a signal and its timeout counts, unless a legacy pass has gone on from a timeout.
             return False
         elif entry.state == "sent":
-            signals[entry.name] = SignalState("sent", digest=digest_of(entry.value))
+            signals[entry.name] = SignalState("sent", digest=digest_of(entry.value), is_replaceable=True)
             self.head.signals += 1
             self.head.wakes += 1
         else:

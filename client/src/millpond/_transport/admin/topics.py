@@ -148,9 +148,11 @@ async def _topic_once_in_view(
     return topic_of(response.topic)
 
 
-async def delete_topic(connection: Connection, name: str, deadline: Deadline) -> None:
-    """Delete a topic."""
-    request = admin_pb2.DeleteTopicRequest(name=name)
+async def delete_topic(
+    connection: Connection, name: str, deadline: Deadline, *, discards_jobs: bool = False
+) -> None:
+    """Delete a topic. `discards_jobs`: even if it is the state of an app that has unfinished jobs."""
+    request = admin_pb2.DeleteTopicRequest(name=name, discard_jobs=discards_jobs)
     unanswered: list[str] = []
     try:
         response = await connection.call_any(ADMIN, "DeleteTopic", request, deadline, unanswered=unanswered)

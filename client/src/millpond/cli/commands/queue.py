@@ -275,8 +275,8 @@ def _worker_row(member: Any) -> tuple[object, ...]:
 
 def _format_delays(delays: Iterable[float]) -> str:
     texts = [f"{delay:g}" for delay in delays]
-    if texts == ["0"]:
-        return "0s"  # `--retries 0` means none
+    if len(texts) == 1:
+        return f"{texts[0]}s"  # as `--retries` needs it
     if len(texts) > DELAYS_SHOWN_MAX:
         return f"{','.join(texts[:3])},… ({len(texts)} in all)"
     return ",".join(texts) or "none"

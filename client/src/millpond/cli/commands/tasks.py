@@ -300,7 +300,12 @@ def show(
 @click.argument("words", nargs=-1, required=True, metavar="[APP] TASK", callback=_app_and_id)
 @click.option("--args", "text", default="{}", metavar="JSON", help="The keyword arguments, as a JSON object.")
 @click.option("--delay", callback=_seconds, metavar="SECONDS", help="Delay before the job runs.")
-@click.option("--id", metavar="ID", help="Job ID. If it already exists, no new job is created.")
+@click.option("--id", metavar="ID", help="Job ID. Repeating the command returns the same job.")
+@click.option(
+    "--keep-existing",
+    is_flag=True,
+    help="Accept a job with this ID that has other arguments or was cancelled.",
+)
 @click.option("--queue", metavar="QUEUE", help="Override the task's queue.")
 @common
 def enqueue(common: CommonOptions, words: tuple[str | None, str], text: str, **options: Any) -> None:
@@ -426,7 +431,7 @@ def _change(
 
 
 @command.command("cancel")
-@click.option("--force", is_flag=True, help="Stop a graceful_cancel job without undoing its steps.")
+@click.option("--force", is_flag=True, help="Do not undo the job's steps. This needs no worker.")
 @_waiting
 @_job_or_filters
 @common
@@ -434,7 +439,7 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
     """Cancel a job, or all jobs matching the filters. The exit status is 1 if it is too late to cancel.
 
     A job that has not started will not run. A running job is asked to stop, which may take a while in a
-    thread. A job with graceful_cancel first undoes its steps; use `show --wait` to wait for it. Unless you
+    thread. A job with steps first undoes them on a worker; use `show --wait` to wait for it. Unless you
     pass --state, filters match scheduled, queued and retrying jobs, including any that a worker has
     prefetched or started in the last second or so. There is no confirmation prompt, so try --dry-run first.
 
@@ -451,7 +456,7 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
     if force:
         say("it was told to stop, and is cancelled once it stops")
     elif state == "running":  # the state does not tell whether the job is stopping or undoing its steps
-        say("it is cancelled when it has stopped, or with graceful_cancel when it has undone its steps")
+        say("it is cancelled when it has stopped, or when it has undone its steps")
     else:
         say("it is still undoing its steps, and is cancelled after that; --force ends it at once")
 
@@ -481,14 +486,14 @@ def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None
 def send_signal(common: CommonOptions, job: tuple[str | None, str], name: str, value: str) -> None:
     """Send a signal to a job with steps.
 
-    The exit status is 1 if the job already received this signal with a different value.
+    The exit status is 1 if the job has already accepted this signal with a different value.
 
     Examples:
       millpond tasks signal shop order-17 --name approved --value '"sales"'
     """
     given = _parsed_value(value)
     if not _with_jobs(common, job[0], lambda tasks: tasks.signal(job[1], name, given), job[1]):
-        raise click.ClickException(f"the job already has a signal {name!r}, with another value")
+        raise click.ClickException(f"the job has already accepted the signal {name!r}, with another value")
     if common.as_objects:
         common.print_object({"id": job[1], "signal": name})
     else:
@@ -497,12 +502,21 @@ def send_signal(common: CommonOptions, job: tuple[str | None, str], name: str, v
 
 @command.command("message")
 @_job
-@click.option("--channel", required=True, help="The channel that the job passes to `receive_message`.")
-@click.option("--value", default="null", metavar="JSON", help="The value that the job receives.")
+@click.option("--channel", help="The channel that the job passes to `receive_message`.")
+@click.option("--value", metavar="JSON", help="The value that the job receives. Defaults to null.")
+@click.option(
+    "--from", "source", metavar="ID", help="Resend the message in this millpond.unread_message job."
+)
 @click.option("--idempotency-key", metavar="KEY", help="Ignore duplicate messages with this key.")
 @common
 def send_message(
-    common: CommonOptions, job: tuple[str | None, str], channel: str, value: str, idempotency_key: str | None
+    common: CommonOptions,
+    job: tuple[str | None, str],
+    *,
+    channel: str | None,
+    value: str | None,
+    source: str | None,
+    idempotency_key: str | None,
 ) -> None:
     """Send a message on a channel to a job with steps. The job receives each message once, in order.
 
@@ -510,15 +524,20 @@ def send_message(
 
     Examples:
       millpond tasks message shop order-17 --channel chat --value '"yes"' --idempotency-key click-17
+      millpond tasks message shop order-18 --from 5d41c09be7a2f3865d41c09be7a2f386
     """
     app, name = job
-    given = _parsed_value(value)
-    is_new = _with_jobs(
-        common,
-        app,
-        lambda tasks: tasks.send_message(name, channel, given, idempotency_key=idempotency_key),
-        name,
-    )
+    if (channel is None and source is None) or (value is not None and source is not None):
+        raise click.UsageError("give either --channel and --value, or --from")
+    given = _parsed_value(value or "null")
+
+    async def send(tasks: JobCalls) -> tuple[str, bool]:
+        if source is None:
+            assert channel is not None, "that is checked above"
+            return channel, await tasks.send_message(name, channel, given, idempotency_key=idempotency_key)
+        return await tasks._resend(source, name, channel)  # noqa: SLF001 - only for this command
+
+    channel, is_new = _with_jobs(common, app, send, name)
     if common.as_objects:
         common.print_object({"id": name, "channel": channel, "is_new": is_new})
     else:
@@ -548,6 +567,32 @@ def purge_failed(common: CommonOptions, app: str | None, queue: str | None) -> N
         common.print_object({"purged": count})
     else:
         print(f"purged {counted(count, 'job')}")
+
+
+@command.command("delete")
+@click.argument("app")
+@click.option("--force", is_flag=True, help="Also discard unfinished jobs.")
+@common
+def delete(common: CommonOptions, app: str, force: bool) -> None:
+    """Permanently delete APP with all its topics, jobs, results and schedules.
+
+    Stop its workers and callers first. For an app that stores its jobs in a directory, delete the directory.
+
+    Examples:
+      millpond tasks delete shop
+    """
+
+    async def work(client: Client) -> list[str]:
+        from millpond.tasks import TaskAdmin  # noqa: PLC0415 - --help does not need it
+
+        async with TaskAdmin(client, await chosen_app(client, app, None)) as tasks:
+            return await tasks.delete(force=force)
+
+    topics = with_client(common, work)
+    if common.as_objects:
+        common.print_object({"app": app, "deleted": topics})
+    else:
+        print(f"deleted the app {printable(app)} with {counted(len(topics), 'topic')}")
 
 
 def _print_state(common: CommonOptions, name: str, state: str) -> None:

@@ -36,6 +36,11 @@ def digests_of(prompt: Sequence[object] | None, earlier: Sequence[Sequence[objec
     return Digests(digest_of(ascii(_content_of(prompt or ""))), digest_of(ascii(context))[:8])
 
 
+def is_opaque(deps: object) -> bool:
+    """Whether there are dependencies, and their digest says nothing about them."""
+    return deps is not None and not _plain(deps, DEPS_DEPTH_MAX)
+
+
 def _content_of(prompt: Sequence[object]) -> object:
     return [_plain(part, 1) for part in ([prompt] if isinstance(prompt, str) else prompt)]
 

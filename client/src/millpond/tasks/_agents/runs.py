@@ -1,7 +1,8 @@
 """Gives each run of an agent its own stored steps, even if runs start in another order in a replay.
 
 Runs are named `AGENT`, `AGENT #2` and so on. A new run first stores a *marker*: an empty step whose name has
-the run's digests. Runs that a legacy SDK has started have no marker, and are matched by order.
+the run's digests. So a run with another prompt or other dependencies is a new step, which stops the job if
+a stored run is left out. Runs that a legacy SDK has started have no marker, and are matched by order.
 """
 
 from __future__ import annotations
@@ -12,15 +13,13 @@ import re
 from collections.abc import Collection
 from itertools import count
 from typing import Any, Final
-from weakref import ref
 
 from millpond._jobs.history import RUN_MARKER
 from millpond.tasks._agents.names import shortened
 from millpond.tasks._agents.prompts import Digests
 from millpond.tasks._agents.waiting import CATCH_UP_SECONDS, wait_while
-from millpond.tasks._steps.stepper import Stepper, Stop
+from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.turns import loop_time
-from millpond.tasks._warnings import TaskWarning, warn
 from millpond.tasks.context import Current
 
 AGENT_CHARACTERS_MAX: Final = 70
@@ -32,11 +31,15 @@ _log: Final = logging.getLogger("millpond")
 class Run:
     """One run of an agent. It is named at its first step, since its instructions are not known earlier."""
 
-    def __init__(self, job: Current, agent: str, digests: Digests, caller: asyncio.Task[Any]) -> None:
+    def __init__(
+        self, job: Current, agent: str, digests: Digests, caller: asyncio.Task[Any], *, has_opaque_deps: bool
+    ) -> None:
         self.digests = digests
+        self.has_opaque_deps = has_opaque_deps
+        """Whether only the instructions can tell whom the run is about."""
         self.caller = caller
         """The asyncio task that has started the run."""
-        self.by_order = job.numbered(shortened(agent))
+        self.by_order = job._numbered(shortened(agent))  # noqa: SLF001 - not for users
         """The name that a legacy SDK gives it."""
         self.call_ids: set[str] = set()
         self.valid_ids: set[str] = set()
@@ -64,11 +67,6 @@ class Run:
                 self._name = await runs.start(self._job, stepper, self)
             return self._name
 
-    def note_new_step(self) -> None:
-        """If this is a stored run, its caller has now passed the point that earlier passes reached."""
-        if self._name in self._stepper.agent_runs[self._agent].stored:
-            self._stepper.resumed_tasks.add(self.caller)
-
 
 class Runs:
     """The runs of one agent in one pass. Each stored run is claimed at most once."""
@@ -80,76 +78,62 @@ class Runs:
         markers = sorted(filter(None, map(marker.fullmatch, steps)), key=lambda match: int(match[2] or 1))
         self.stored = {agent + (match[1] or ""): Digests(*match.groups()[2:]) for match in markers}
         self._unclaimed = dict(self.stored)
+        self._by_input: dict[tuple[str, ...], set[Digests]] = {}
+        """The digests of the stored runs, by those of their prompt and their context."""
+        for digests in self.stored.values():
+            self._by_input.setdefault(digests[:2], set()).add(digests)
         self._legacy = {step.rpartition(": ")[0] for step in steps} - self.stored.keys()
         used = self._legacy | self.stored.keys()
         names = (agent if number == 1 else f"{agent} #{number}" for number in count(1))
         self._unused = (name for name in names if name not in used)
-        self._callers: dict[Digests, ref[asyncio.Task[Any]]] = {}
-        """The task that has started the first run with these digests."""
-        self._guessed: dict[Digests, str] = {}
-        """The stored runs that were claimed by a run with other digests."""
-        self._guessing = asyncio.Lock()
-        """Keeps unmatched runs in order of arrival."""
-        self._guess_at = loop_time() + CATCH_UP_SECONDS
+        self._reinstructed: set[Digests] = set()
+        """The stored runs that were claimed by a run with other instructions."""
+        self._unmatched_at = loop_time() + CATCH_UP_SECONDS
 
     async def start(self, job: Current, stepper: Stepper, run: Run) -> str:
         """Claim a name, store or replay its marker, and return the name."""
         digests = run.digests
-        if self._callers.setdefault(digests, ref(run.caller))() is not run.caller:
-            self._warn(
-                stepper,
-                "different asyncio tasks start runs with the same prompt. A replay cannot tell them apart, "
-                "and may swap their results. Put an id in each prompt",
-            )
+        problem = (
+            f"concurrent branches run agent {self._agent!r} with the same input; put an ID in each prompt"
+        )
+        job._check_order(self._marker(self._agent, digests), problem, run.caller)  # noqa: SLF001 - not for users
         name = next((name for name, stored in self._unclaimed.items() if stored == digests), None)
         if name is not None:
-            self._guess_at = loop_time() + CATCH_UP_SECONDS
+            self._unmatched_at = loop_time() + CATCH_UP_SECONDS
         elif run.by_order in self._legacy:
             _log.warning(
                 "job %s replays the agent run %r by order: it has no stored prompt", job.id, run.by_order
             )
             return run.by_order
         else:
-            name = await self._guess(stepper, run) or next(self._unused)
+            name = await self._with_other_instructions(stepper, run) or next(self._unused)
         await job.astep(self._marker(name, self._unclaimed.pop(name, digests)), _nothing)
         return name
 
     def _marker(self, name: str, digests: Digests) -> str:
         return f"{self._prefix}{name.removeprefix(self._agent)}: prompt {'-'.join(digests)}"
 
-    async def _guess(self, stepper: Stepper, run: Run) -> str | None:
-        """Return the stored run for one whose input may have changed, or None if it is new. Matching runs get
-        time to claim their names first.
+    async def _with_other_instructions(self, stepper: Stepper, run: Run) -> str | None:
+        """Return the stored run with the same prompt and dependencies, if only its instructions differ, as
+        after a deploy. Runs that match fully get time to claim their names first.
         """
         digests = run.digests
-        if digests in self._guessed:
-            stepper.end_unrunnable(
-                self._marker(self._guessed[digests], digests),
-                "a run with another prompt has started first and taken this run's history. "
-                "Load each prompt in a step, and give an added run an agent with another name",
+        if digests in self._reinstructed:
+            reason = (
+                "two runs differ only in their instructions, which have changed. Put an ID in each prompt"
             )
-        if run.caller in stepper.resumed_tasks:
+            stepper.end_unrunnable(self._marker(self._agent, digests), reason)
+        alike = self._by_input.get(digests[:2], set())
+        if len(alike) != 1 or digests in alike or run.has_opaque_deps:
             return None
-        async with self._guessing:
-            await wait_while(stepper, lambda: bool(self._unclaimed) and loop_time() < self._guess_at)
-        for shared in reversed(range(len(digests))):
-            for name, stored in self._unclaimed.items():
-                if stored[:shared] == digests[:shared]:
-                    self._guessed[stored] = name
-                    self._warn(
-                        stepper,
-                        "a run's prompt, deps or instructions match no stored run. It gets a history by "
-                        "order, which may belong to another run. Compute values that can vary in a step",
-                    )
-                    return name
-        return None
-
-    def _warn(self, stepper: Stepper, problem: str) -> None:
-        subject = f"agent {self._agent!r}: {problem}"
-        try:
-            warn(stepper.call.task, subject, f"job {stepper.call.id}, {subject}")
-        except TaskWarning as error:
-            stepper.end(Stop("fail", error))
+        (stored,) = alike
+        await wait_while(
+            stepper, lambda: stored in self._unclaimed.values() and loop_time() < self._unmatched_at
+        )
+        name = next((name for name, each in self._unclaimed.items() if each == stored), None)
+        if name is not None:
+            self._reinstructed.add(stored)
+        return name
 
 
 def prevent_futile_retries(job: Current, error: Exception, request: str) -> None:

@@ -58,7 +58,7 @@ async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], 
         is_group_failing = is_group_failing or any(map(failures.has_ended_body, errors_of_groups(job)))
         return is_group_failing
 
-    tool.__qualname__ = f"the tool {call.tool}"  # for the warning about changed arguments
+    tool.__qualname__ = f"the tool {call.tool}"  # for the error about changed arguments
     if is_replayed and known is not None and known.cancellation is not None:
         result, error = await run()  # the replay has to cancel it again
     else:

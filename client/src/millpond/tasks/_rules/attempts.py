@@ -47,6 +47,7 @@ from millpond.tasks._legacy.members import count_legacy_members
 from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules.batches import keep_batch
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.leftovers import keep_unread
 from millpond.tasks._rules.owner_client import ask, ask_each
 from millpond.tasks._rules.passes import Admission, TimedPage
 from millpond.tasks._rules.port import Lease
@@ -182,12 +183,13 @@ class Attempts:
         find: Callable[[str], TaskInfo | None] = lambda _: None,
         tell: Callable[[Status], None] = lambda _: None,
         failing: Failing = lambda *_: nullcontext(),
-        on_unread: Callable[[TaskCall, dict[str, int]], None] = lambda *_: None,
+        drops_unread: Callable[[TaskCall, dict[str, int]], bool] = lambda *_: False,
     ) -> None:
-        """`find` returns the worker's task of a name. `tell` gets each continuation that has expired, and
-        `on_unread` each job that is done with unread messages, with their number by channel.
+        """`find` returns the worker's task of a name. `tell` gets each continuation that has expired.
+        `drops_unread` is asked about each job that is done with unread messages, with their number by
+        channel.
         """
-        self._on_unread = on_unread
+        self._drops_unread = drops_unread
         self._failing = failing
         self._find_task = find
         self._on_expired = tell
@@ -200,14 +202,17 @@ class Attempts:
 
     # --- before -----------------------------------------------------------------------------------------
 
-    def delivery_of(self, call: TaskCall, lease: Lease, trace: TraceContext | None = None) -> Delivery:
+    def delivery_of(
+        self, call: TaskCall, lease: Lease, trace: TraceContext | None = None, *, is_graceful: bool = False
+    ) -> Delivery:
         """Name a lease for the job's owner."""
+        name = f"{self._id}-{next(self._numbers)}"
         return Delivery(
-            f"{self._id}-{next(self._numbers)}", call, lease.attempt, lease.is_redriven, **trace_fields(trace)
+            name, call, lease.attempt, lease.is_redriven, is_graceful=is_graceful, **trace_fields(trace)
         )
 
     async def admit(
-        self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False, is_graceful: bool = False
+        self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False
     ) -> Admission | None:
         """Decide whether a job's body is to run, and return what is known about the job if so. Otherwise
         settle the message, and return None.
@@ -219,8 +224,7 @@ class Attempts:
             lease.ack()
             return None
 
-        stores_start = lacks_retries or is_graceful
-        if not stores_start and self._may_be_plain(call, lease):  # a read is cheaper than a command
+        if not lacks_retries and self._may_be_plain(call, lease):  # a read is cheaper than a command
             status = await self._jobs.read(call.id)
             if status is None or _is_open_and_plain(status):
                 return Admission(delivery, status)
@@ -232,7 +236,7 @@ class Attempts:
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))
         asked_ms = port.now_ms()
-        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, is_graceful)
+        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
             return Admission(delivery, answer.status, TimedPage(answer.page, asked_ms, port.now_ms()))
@@ -361,9 +365,7 @@ class Attempts:
         ]
         settlements = []
         for ended, answer in zip(attempts, await ask_each(self._port, commands), strict=True):
-            is_done = isinstance(answer, Described) and answer.status.phase == "done"
-            if isinstance(answer, Described) and answer.unread:
-                self._on_unread(ended.call, answer.unread)
+            is_done = isinstance(answer, Described) and answer.status.phase == "done" and not answer.unread
             member = ended.call.member
             if is_done and (member is None or member.is_watched):  # a legacy member has to be counted first
                 ended.lease.ack()
@@ -425,6 +427,8 @@ class Attempts:
                     await count_legacy_members(self._port, [view.status])
             return
 
+        if answer.unread and not self._drops_unread(call, answer.unread):
+            await keep_unread(self._jobs, call, answer.unread)
         await count_legacy_members(self._port, [status])
         if status.phase != "expired":
             lease.ack()

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.backend_types import ABSENT, Put, Stored
 from millpond._jobs.call import Member, TaskCall, encode, is_id
-from millpond._jobs.identity import are_different_tasks, names_of
+from millpond._jobs.identity import are_different_tasks, id_reused, names_of
 from millpond._jobs.ids import beside_members, id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Accepted, Hold, Keep, Recall
 from millpond._jobs.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, status_in
@@ -383,6 +383,14 @@ def _check_same_task(record: Record, own: Record) -> None:
     """Raise InvalidRequest if the id of the batch `own` belongs to another task (rule J17)."""
     if are_different_tasks(names_of(record.task, record.aliases), names_of(own.task, own.aliases)):
         raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
+
+
+def check_same_work(record: Record, own: Record) -> None:
+    """Raise InvalidRequest unless the stored batch does the work of the call that has planned `own`."""
+    if not record.has_same_jobs(own):
+        raise id_reused(f"batch {own.name!r}", "has other jobs")
+    if record.is_cancelled and record.token != own.token:
+        raise id_reused(f"batch {own.name!r}", "was cancelled")
 
 
 def _check_resumable(record: Record, own: Record) -> None:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from millpond._jobs.backend_types import Found, Outgoing
 from millpond._jobs.call import NULL, TaskCall, check_name, encode, is_id
 from millpond._jobs.history import Entry, late_signal
-from millpond._jobs.identity import id_conflict, is_of_other_task, mismatch_of
+from millpond._jobs.identity import id_conflict, id_reused, is_of_other_task, mismatch_of
 from millpond._jobs.owner.commands import (
     Accepted,
     Answer,
@@ -46,6 +46,7 @@ from millpond.tasks._legacy.histories import close_signal, copy_signal, import_h
 from millpond.tasks._legacy.notes import after_legacy_edit, found_by_legacy, note_waiting_edit
 from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules import describing
+from millpond.tasks._rules.originals import original_of
 from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond.tasks._rules.port import ROUNDS_MAX, Port, earlier_now_ms, too_many_conflicts
 from millpond.wire.errors import (
@@ -69,22 +70,6 @@ class Enqueued(NamedTuple):
     id: str
     is_new: bool
     """`False` if `id=`, `unique=` or `debounce=` matched an existing job."""
-
-
-class Mismatched(Enqueued):
-    """An existing job that will not do the call's work. It is a subclass since programs unpack `Enqueued`."""
-
-    task: str
-    mismatch: str
-
-
-def _enqueued(call: TaskCall, accepted: Accepted) -> Enqueued:
-    if not accepted.mismatch:
-        return Enqueued(accepted.job, accepted.is_new)
-    job = Mismatched(accepted.job, accepted.is_new)
-    job.task = call.task
-    job.mismatch = accepted.mismatch
-    return job
 
 
 class Jobs:
@@ -131,13 +116,20 @@ class Jobs:
         return replace(request, **options)
 
     async def enqueue(
-        self, call: TaskCall, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
+        self,
+        call: TaskCall,
+        *,
+        is_named: bool,
+        is_stored: bool = False,
+        skips_overlap: bool = False,
+        keeps_existing: bool = False,
     ) -> Enqueued:
         """Enqueue a job, and return the job that stands for the call.
 
         - `is_named`: the caller has chosen the id, so an earlier job may have it.
         - `is_stored`: the same call may come twice, and after later calls.
         - `skips_overlap`: make no job if another job had the unique key when this call was due.
+        - `keeps_existing`: return the job with the chosen id even if it will not do the call's work.
         """
         may_be_known = is_named or is_stored
         if not (may_be_known or call.key):  # a plain job needs no owner
@@ -146,7 +138,7 @@ class Jobs:
         if call.is_debounced and not is_stored:
             call = await after_legacy_edit(self.port, call)
         request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
-        (enqueued,) = await self.enqueue_owned([Enqueue(call.id, call, request)])
+        (enqueued,) = await self.enqueue_owned([Enqueue(call.id, call, request)], [call.id] * keeps_existing)
         return enqueued
 
     async def enqueue_many(
@@ -155,10 +147,12 @@ class Jobs:
         *,
         is_stored: bool = False,
         named: Container[str] = (),
+        kept: Container[str] = (),
         noted_ms: int = 0,
     ) -> list[Enqueued]:
         """Enqueue jobs, in several requests that are not atomic. `named` has the ids that callers have
-        chosen. `noted_ms`: how long to remember which other job stands for a call.
+        chosen, and `kept` those with `keep_existing`. `noted_ms`: how long to remember which other job stands
+        for a call.
         """
 
         def command_for(call: TaskCall, shared: Request, at: int) -> Enqueue:
@@ -176,14 +170,15 @@ class Jobs:
             if is_stored or needs_owners:
                 shared = self.request(is_stored=is_stored or noted_ms > 0, noted_ms=noted_ms)
                 commands = [command_for(call, shared, at) for at, call in enumerate(part)]
-                enqueued += await self.enqueue_owned(commands)
+                enqueued += await self.enqueue_owned(commands, kept)
             else:
                 await self.send(part)
                 enqueued += [Enqueued(call.id, is_new=True) for call in part]
         return enqueued
 
-    async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
-        """Enqueue jobs through their owners.
+    async def enqueue_owned(self, commands: Sequence[Enqueue], kept: Container[str] = ()) -> list[Enqueued]:
+        """Enqueue jobs through their owners. Raises InvalidRequest if a chosen id that is not among the
+        `kept` ones has a job for other work (rule J17).
 
         No command is sent for a call whose job its owner cannot know: a job that a legacy SDK has found for
         the same call, or a plain job that has the chosen id.
@@ -210,7 +205,9 @@ class Jobs:
             else:
                 answer = next(answers)
             assert isinstance(answer, Accepted), "any other answer is a refusal"
-            enqueued.append(_enqueued(command.call, answer))
+            if answer.mismatch and command.job not in kept:
+                raise id_reused(f"job {command.job!r}", answer.mismatch)
+            enqueued.append(Enqueued(answer.job, answer.is_new))
             if answer.edit_ms and not command.request.is_stored:
                 await note_waiting_edit(self.port, command.call, answer)
         return enqueued
@@ -237,9 +234,19 @@ class Jobs:
     # --- inspecting -------------------------------------------------------------------------------------
 
     async def inspect(self, job: str, lane: str | None = None) -> View:
-        """Return a job as it is now. `lane`: where its message is, if that is known. Raises UnknownJob."""
+        """Return a job as it is now, or the one that stands for a stored call with this id. `lane`: where its
+        message is, if that is known. Raises UnknownJob.
+        """
         if not is_id(job):
             raise UnknownJob(id=job)
+        try:
+            return await self._inspect(job, lane)
+        except UnknownJob:
+            if (original := await original_of(self.port, job)) is None:
+                raise
+        return await self._inspect(original, None)
+
+    async def _inspect(self, job: str, lane: str | None) -> View:
         for _ in range(ROUNDS_MAX):
             status = await self.read(job)
             if status is None:
@@ -324,11 +331,6 @@ class Jobs:
         view = await self.inspect(job, lane)
         return await describing.in_full(self.port, view, self.inspect, all_results=all_results)
 
-    async def _plain_call(self, job: str, lane: str | None) -> TaskCall | None:
-        """Return the message of a job that its owner does not know, if it is plain. Raises UnknownJob."""
-        status = (await self.inspect(job, lane)).status
-        return None if status.call.token else status.call
-
     def _unfinished_unless_stored(self, sent: TaskCall | None) -> TaskCall | None:
         """Return `sent`, a call that this process has sent, if the owner may take it for an unfinished job
         when it has no status. That holds only while the status of an ended job would still be stored.
@@ -345,7 +347,8 @@ class Jobs:
             raise UnknownJob(id=command.job)
         answer = await ask(self.port, command)
         if isinstance(answer, Unknown):
-            command = replace(command, call=await self._plain_call(command.job, lane))
+            call = (await self.inspect(command.job, lane)).status.call
+            command = replace(command, job=call.id, call=None if call.token else call)
             answer = await ask(self.port, command)
         if isinstance(answer, Unconverted):
             status = await self.read(command.job)
@@ -425,6 +428,7 @@ class Jobs:
         later ones are dropped first. Raises InvalidRequest.
         """
         view = await self.inspect(job, lane)
+        job = view.status.call.id
         drop = None
         if step is not None:
             drop = await self._drop_of(view, step)

@@ -87,13 +87,15 @@ class Pass:
     error. They raise Overtaken, and InvalidRequest when the history reaches a bound.
     """
 
-    def __init__(
-        self, admission: Admission, attempt: int, *, is_redelivery: bool, is_graceful: bool = False
-    ) -> None:
-        """`is_redelivery`: an earlier delivery of the same message may have begun. `is_graceful`: the task
-        has `graceful_cancel`.
-        """
-        self._is_graceful = is_graceful
+    def __init__(self, admission: Admission, attempt: int, *, is_redelivery: bool) -> None:
+        """`is_redelivery`: an earlier delivery of the same message may have begun."""
+        self._is_graceful = admission.delivery.is_graceful
+        status = admission.status
+        is_known_as_graceful = status is not None and status.owned is not None and status.owned.is_graceful
+        self.must_announce_steps = self._is_graceful and not is_known_as_graceful
+        """Whether the owner may take the job for a plain one, which a cancellation ends at once."""
+        self.runs_function = False
+        """Whether the body has called a function as a step. The next command then announces the steps."""
         self._delivery = admission.delivery
         call = admission.delivery.call
         self._call = call
@@ -122,8 +124,8 @@ class Pass:
         """Whether the previous worker has lost its lease without a word, and may be a legacy one. No owner
         stops such a worker.
         """
-        self._begun: dict[str, int] = {}
-        """The steps that the body has called, each with the latest turn that it had got by then."""
+        self._begun: dict[str, tuple[int, int]] = {}
+        """The steps that the body has called, each with its `Entry.after` and `Entry.callee`."""
         self._new_steps = 0
         """How many of the called steps the history did not have."""
         self._stored_steps = 0
@@ -212,6 +214,7 @@ class Pass:
         port = jobs.port
         while True:
             asked_ms = port.now_ms()
+            announces_steps = self.must_announce_steps and self.runs_function
             command = Store(
                 self._call.id,
                 self._delivery,
@@ -221,10 +224,12 @@ class Pass:
                 takes_over,
                 self._stores,
                 cancels,
+                announces_steps,
             )
             page = await ask(port, command)
             if not isinstance(page, Page):
                 raise Overtaken
+            self.must_announce_steps &= not announces_steps
             self._apply(TimedPage(page, asked_ms, port.now_ms()))
             if self._has_all_chunks:
                 return
@@ -299,7 +304,7 @@ class Pass:
         stored = (entry for entry in self.history.steps.values() if entry.kind == "message")
         return bool(self._taken_messages) or any(entry.state == "done" for entry in stored)
 
-    def begin(self, name: str, kind: Kind, after: int = 0) -> Entry | None:
+    def begin(self, name: str, kind: Kind, after: int = 0, callee: int = 0) -> Entry | None:
         """Note that the body calls a step. Returns the step's outcome, its held failure or the start of its
         wait, and None if the step has to begin.
 
@@ -312,7 +317,7 @@ class Pass:
             if kind == "signal":
                 advice = "to wait for the same thing again, use `receive_message` with a channel"
             raise InvalidRequest(reason=f"the step {name!r} comes twice; {advice}")
-        self._begun[name] = after
+        self._begun[name] = after, callee
 
         known = self.history.steps.get(name)
         if known is None and not RUN_MARKER.search(name):
@@ -331,11 +336,6 @@ class Pass:
     def called(self) -> Container[str]:
         """The steps that the body has called in this pass."""
         return self._begun
-
-    @property
-    def has_new_calls(self) -> bool:
-        """Whether the history has lacked one of those."""
-        return self._new_steps > 0
 
     def _runs_again(self, known: Entry) -> bool:
         """Whether a step's stored failure no longer counts. Children run again after a retry by hand (rule
@@ -534,7 +534,8 @@ class Pass:
         name = entry.name
         known = self._waiting.get(name) or self.history.waits.get(name)
         if known is None or entry.tries > known.tries:
-            known = replace(entry, after=self._begun[name])
+            after, callee = self._begun[name]
+            known = replace(entry, after=after, callee=callee)
             self.pending.append(known)
         elif (corrected := self._by_right_clock(known, entry.at_ms)) is not None:
             known = corrected
@@ -592,7 +593,9 @@ class Pass:
         return self._ended(entry, entry.until_ms or 0)
 
     async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
-        """The rule of a signal. If it returns a timeout, that counts only once `time_out` has stored it."""
+        """The rule of a signal. If it returns a timeout, that counts only once `time_out` has stored it, and
+        a signal only once `accept` has.
+        """
         signals = self.history.signals
         if name not in signals and self.may_have_concurrent_pass(jobs.port.now_ms()):
             await self._store(jobs)  # a signal that came during the pass then needs no further one
@@ -622,6 +625,11 @@ class Pass:
         if timeout.name in self.history.signals:
             return replace(timeout, state="done")
         return timeout
+
+    async def accept(self, jobs: Jobs, received: Entry) -> None:
+        """Store that a wait has its signal, which can then no longer be replaced (rule J12)."""
+        self.add(received)
+        await self.flush(jobs)
 
     async def receive(self, jobs: Jobs, name: str, channel: str, until_ms: int | None) -> Entry | None:
         """The rule of a message. The message stays in its channel until the caller adds the outcome, which it

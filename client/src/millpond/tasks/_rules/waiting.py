@@ -48,6 +48,7 @@ async def wait(
     while view is None or not (view.status.is_final or is_enough(view.status)):
         if view is not None:
             lane = view.status.call.lane
+            job = view.status.call.id  # another job may stand for a stored call
         poll_s = POLL_SECONDS[min(polls, len(POLL_SECONDS) - 1)]
         left_s = poll_s
         if until_ms is not None:

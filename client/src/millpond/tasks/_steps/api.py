@@ -33,13 +33,14 @@ from millpond._jobs.call import checked_ms
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Function, StepCall
 from millpond.tasks._steps.children import Children
+from millpond.tasks._steps.paths import callee_named, callee_of
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._steps.threads import blocking
 from millpond.tasks._values.annotations import result_converter
 from millpond.tasks.options import checked_waits
 from millpond.tasks.task import Prepared
 from millpond.wire.durations import Duration, Retries
-from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -125,7 +126,7 @@ class StepCalls:
         `Counter` and `OrderedDict`. So are enums, named tuples, dataclasses, and attrs, msgspec and Pydantic
         classes that are defined at module level.
 
-        A function that mutates its arguments usually triggers a `TaskWarning`.
+        A function that mutates its arguments fails the job, as does a database transaction around the step.
 
         In a coroutine, use `astep`, which runs plain functions in threads, up to 32 concurrently per job.
 
@@ -179,7 +180,7 @@ class StepCalls:
         `Counter` and `OrderedDict`. So are enums, named tuples, dataclasses, and attrs, msgspec and Pydantic
         classes that are defined at module level.
 
-        A function that mutates its arguments usually triggers a `TaskWarning`.
+        A function that mutates its arguments fails the job, as does a database transaction around the step.
 
         Args:
             name: The name under which the outcome is stored. It must be unique within the job.
@@ -200,8 +201,9 @@ class StepCalls:
     ) -> Function:
         if not callable(function):  # each retry would repeat the call that stands in its place
             reason = f"the step {call.name!r} needs a function: write step(name, f, x), not step(name, f(x))"
-            call.stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+            call.stepper.fail(reason)
         waits, timeout_ms = self._options
+        call.callee = callee_of(function)
         return Function(
             run=partial(function, *args, **kwargs),
             is_coroutine=inspect.iscoroutinefunction(function),
@@ -250,8 +252,7 @@ class StepCalls:
     ) -> list[Any]:
         """Run child jobs concurrently, and wait for all of them to finish.
 
-        A cancelled child with `graceful_cancel` finishes only when it has undone its steps, or is cancelled
-        with `force=True`.
+        A cancelled child finishes only when it has undone its steps, or is cancelled with `force=True`.
 
         In a coroutine, use `acall_many`. Cancelling an asyncio task that awaits the children does not cancel
         them.
@@ -280,9 +281,8 @@ class StepCalls:
     ) -> list[Any]:
         """Run child jobs concurrently, and wait for all of them to finish.
 
-        A cancelled child with `graceful_cancel` finishes only when it has undone its steps, or is cancelled
-        with `force=True`. Cancelling an asyncio task that awaits the children does not cancel
-        them.
+        A cancelled child finishes only when it has undone its steps, or is cancelled with `force=True`.
+        Cancelling an asyncio task that awaits the children does not cancel them.
 
         Args:
             name: The step's name, unique within the job.
@@ -314,8 +314,10 @@ class StepCalls:
             reason = (
                 f"the step {call.name!r} takes `task.later(…)` of tasks of app {app.name} that are not unique"
             )
-            call.stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+            call.stepper.fail(reason)
         calls = [job.call for job in jobs]
+        if calls:
+            call.callee = callee_named(calls[0].task)
         if waits is not None:
             calls = [replace(child, retries=waits) for child in calls]
         return Children(call, calls, app.find_task, timeout_ms=timeout_ms, collects=errors == "collect")

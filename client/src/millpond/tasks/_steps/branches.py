@@ -12,12 +12,14 @@ import math
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator
-from contextvars import Context
+from contextvars import Context, ContextVar
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.tasks._raised import running_branch, running_step
+
+T = TypeVar("T")
 
 REST: Final = 9
 """A search through all tasks is followed by a pause this many times as long. So searches take at most a tenth
@@ -31,6 +33,7 @@ _JOINS: Final = {
     "_AsCompletedIterator._wait_for_one",
     "Suspension._park",
     "Turns.take",
+    "StepCall._keep_to_path",
     "TaskBranch.repeat_cancellation",
     "TaskBranch.turn_of_cancellation",
     "TaskBranch.settle_timeouts",
@@ -136,11 +139,6 @@ def _is_of_program(frame: FrameType, package: str) -> bool:
     return not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
 
 
-def is_at_lock(task: asyncio.Task[Any]) -> bool:
-    """Whether a task waits at a lock or a queue, as an idle member of a pool does."""
-    return any(frame.f_code.co_qualname in _LOCKS for frame in frames_of(task))
-
-
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:
     """Whether a task has ended with an exception that no code has got yet."""
     # asyncio clears this flag when the exception is retrieved.
@@ -185,6 +183,14 @@ def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
             if step is None or id(step.job) != job_id:
                 branches[job_id].add(task)
     return branches
+
+
+def set_in(task: asyncio.Task[Any], variable: ContextVar[T], value: T) -> None:
+    """Set a context variable in a task of the running loop, so that the tasks that it starts inherit it."""
+    if task is asyncio.current_task():
+        variable.set(value)
+    elif task.get_loop() is asyncio.get_running_loop():
+        _context_of(task).run(variable.set, value)
 
 
 def _context_of(task: asyncio.Task[Any]) -> Context:

@@ -16,9 +16,9 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -28,23 +28,33 @@ from millpond._jobs.call import encode
 from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
+from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
 from millpond.tasks._steps.changes import Snapshot
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
-from millpond.tasks._steps.stepper import Stepper, Stop
+from millpond.tasks._steps.paths import NO_FUNCTION
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
 from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.shape import StoredValue
 from millpond.tasks._values.storing import lost_value, stored_value
-from millpond.tasks._warnings import TaskWarning
+from millpond.wire.errors import InvalidArguments
 
 T = TypeVar("T")
 
 Rule: TypeAlias = Callable[[Jobs], Awaitable[Entry | None]]
 """Checks a wait. Returns how the wait has ended, or None if it goes on."""
 
-_NOTHING: Final = nullcontext()
+CATCH_UP_POLL_SECONDS: Final = 0.02
+UNRUNNABLE_SHARE: Final = 0.1
+"""A new call waits for busy branches for BRANCH_SECONDS, plus this share of the time for which its job has
+been unrunnable. So a job whose branches are only slow goes on in a later pass.
+"""
+
+
+Others: TypeAlias = Literal["idle", "at locks", "busy"]
+"""What the other branches do outside steps."""
 
 
 class _NotCancelled(Exception):
@@ -89,6 +99,20 @@ class Branch(Protocol):
     @property
     def task(self) -> object:
         """The asyncio task, or None."""
+
+    @property
+    def item(self) -> object:
+        """The item of a thread pool that makes the call, or None."""
+
+    @property
+    def is_body(self) -> bool:
+        """Whether this is the body's own thread or asyncio task."""
+
+    def in_line(self) -> AbstractAsyncContextManager[object]:
+        """Surround the wait for stored calls, so that only one of many asyncio tasks polls."""
+
+    async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
+        """Wait briefly, and say whether another branch may still make the `skipped` call."""
 
     def offset_ms(self) -> int:
         """Return how long ago the pass made its first call on this event loop; 0 in a thread."""
@@ -166,21 +190,24 @@ class StepCall:
     """One call of a step by the body. Its coroutines raise Suspended, and CancelledError."""
 
     def __init__(self, job: object, stepper: Stepper, branch: Branch, name: str, kind: Kind) -> None:
-        self.name = name
+        self.name = stepper.path.stored_name(name)
         self.stepper = stepper
         self.branch = branch
-        self.change: tuple[str, str] | None = None
-        """The names of the step's function and of an argument that it has changed in this pass."""
+        self.callee = NO_FUNCTION
+        """Its `Entry.callee`, if the body's own branch makes it."""
+        self.follows_refusal = stepper.has_refused and stepper.undoing.is_known_to(branch)
+        """Whether the branch may have got JobCancelled before this call."""
         self.code: object = None
         """The code object of the step's function, if the call is made in a thread."""
         self._job = job
-        self._kind: Kind = kind
+        self.kind: Kind = kind
         self._rules = stepper.rules
         handled = sys.exception()
-        self._handled = None if handled is stepper.environment.outer_error else handled
+        self.handled = None if handled is stepper.environment.outer_error else handled
         """The exception in whose `except` block the body makes this call, if any."""
         self._after = 0
         """The latest turn that the body had got when it first made this call."""
+        self._latest_turn = stepper.path.latest_turn
         self._started_ms = stepper.now_ms()
         self._turn = 0
         """The turn that this call has claimed, or 0. It is given up at the call's end unless it was
@@ -216,24 +243,30 @@ class StepCall:
         """
         stepper = self.stepper
         branch = self.branch
-        noting_branch = stepper.undoing.calling(branch.task, self._handled) if stepper.may_undo else _NOTHING
-        with self, noting_branch:
+        if branch.task is not None and not branch.is_body:
+            stepper.undoing.callers.add(branch.task)
+        self.callee = self.callee if branch.is_body else 0
+        self._rules.runs_function |= self.kind == "step"
+        with self:
             # Read before any `await`: only of these failures can the body have known when it made the call.
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
                 await branch.ask(self._rules.load)
             self._after = stepper.order.delivered
-            known = stepper.begin(self.name, self._kind, self._after)
+            known = stepper.begin(self.name, self.kind, self._after, self.callee)
             if check is not None:
                 check()
             try:
                 await branch.repeat_timeouts(self.name)
+                outcome = None
                 if known is not None and _is_repeated(known):
                     with suppress(_NotCancelled):
-                        return await self._repeat(known)
-                if self.name in self._rules.history.steps:
-                    stepper.resumed_tasks.add(branch.task)
-                return await self._get_anew(anew, self._rules.history.waits.get(self.name), caught)
+                        outcome = await self._repeat(known)
+                outcome = outcome or await self._get_anew(
+                    anew, self._rules.history.waits.get(self.name), caught
+                )
+                stepper.path.note_outcome(outcome.entry, branch.item)
+                return outcome
             finally:
                 stepper.order.skip(self._turn)  # however the call ends, later outcomes must not wait for it
                 self._rules.waits.pop(self.name, None)
@@ -317,6 +350,8 @@ class StepCall:
         try:
             branch.raise_cancellation()
             await branch.settle_timeouts(self.name)
+            if self.name not in self._rules.history.steps and not stepper.path.is_added(self.name):
+                await self._keep_to_path()
             if stepper.failures.has_open:
                 await branch.let_failures_spread()
                 stepper.check()
@@ -327,17 +362,66 @@ class StepCall:
                 await self._note_cancellation()
             raise
 
+    async def _keep_to_path(self) -> None:
+        """Before a new step: wait for the stored calls that are ahead, or leave the job to another release.
+
+        The body's own branch knows its stored calls. Those of other branches count from the latest outcome of
+        any branch, since the body has usually awaited them.
+        """
+        stepper = self.stepper
+        position = stepper.path.position(self.branch.item)
+        if self.branch.is_body:
+            if skipped := stepper.skipped_by_body(position, self.callee):
+                self._leave_path(skipped, position)
+            position = self._latest_turn
+        if stepper.skipped(position) is None:
+            return
+        with stepper.holding_call():
+            async with self.branch.in_line():
+                await self._let_others_catch_up(position)
+        if stepper.must_give_way:
+            await self.branch.give_way()
+
+    async def _let_others_catch_up(self, position: int) -> None:
+        stepper = self.stepper
+        activity = stepper.activity
+        unrunnable_s = (stepper.now_ms() - (stepper.unrunnable_since_ms or stepper.now_ms())) / 1000
+        patience_s = stepper.bounded_keep_open_s(BRANCH_SECONDS + UNRUNNABLE_SHARE * unrunnable_s)
+        quiet_s = 0.0
+        while (skipped := stepper.skipped(position)) is not None and not stepper.must_give_way:
+            changes = activity.changes
+            others = await self.branch.pause_for_others(skipped, quiet_s)
+            stepper.check()
+            if activity.active > stepper.path.held_calls or activity.changes != changes:
+                quiet_s = 0.0
+                continue
+            # This branch may hold the lock, after a retry of a step in one of its own asyncio tasks.
+            if others == "at locks" and stepper.skipped(self._latest_turn) is None:
+                return
+            quiet_s += CATCH_UP_POLL_SECONDS
+            if others == "idle" or quiet_s > patience_s:
+                self._leave_path(skipped, position)
+
+    def _leave_path(self, skipped: Entry, position: int) -> NoReturn:
+        reason = self.stepper.path.why_stopped(self.name, skipped, position)
+        self.stepper.end(Stop("unfit", InvalidArguments(task=self.stepper.call.task, reason=reason)))
+
     def _stamped(self, entry: Entry, turn: int = 0) -> Entry:
         """Give a new outcome its place in the order: this `turn`, or else the next one."""
         self.stepper.has_news = True
         self._turn = turn or self.stepper.order.claim_next()
         overlaps = self._overlaps
         return replace(
-            entry, turn=self._turn, after=self._after, overlaps=overlaps, offset_ms=self._offset_ms
+            entry,
+            turn=self._turn,
+            after=self._after,
+            overlaps=overlaps,
+            offset_ms=self._offset_ms,
+            callee=self.callee,
         )
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
-        return Entry(self.name, state, self.stepper.now_ms(), self._kind, self._started_ms, **facts)
+        return Entry(self.name, state, self.stepper.now_ms(), self.kind, self._started_ms, **facts)
 
     @property
     def _is_cancelled_by_body(self) -> bool:
@@ -360,7 +444,7 @@ class StepCall:
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
         if self._unseen_result is not None:  # the result counts unless the body goes on from the cancellation
             self._rules.add(replace(entry, has_result=True, **self._unseen_result._asdict()))
-        elif self._kind == "step" and not unseen_turn:  # or the function would run again after later outcomes
+        elif self.kind == "step" and not unseen_turn:  # or the function would run again after later outcomes
             self._rules.add(entry)
         # Note the cancellation before giving up the earlier turn, so that no later call is stored without it.
         stepper.failures.note_cancellation(entry)
@@ -380,13 +464,13 @@ class StepCall:
         return await self._deliver(Outcome(entry, error))
 
     @property
-    def undoes_steps(self) -> bool:
-        """Whether the call is known to be part of undoing steps (rule J13)."""
-        return self.stepper.undoing.undoes(self._handled)
-
-    @property
     def _must_raise_job_cancelled(self) -> bool:
-        return self.stepper.is_job_cancelled and not self.stepper.undoing.lets_run(self._kind, self._handled)
+        """An added function runs if it is behind the job, since stored steps may have to be undone."""
+        stepper = self.stepper
+        if not stepper.is_job_cancelled or stepper.undoing.is_in_block:
+            return False
+        is_added = self.kind == "step" and stepper.path.is_added(self.name)
+        return not (is_added and not self.follows_refusal and stepper.skipped(self._latest_turn))
 
     async def _raise_job_cancelled(self) -> Outcome:
         """Return an outcome with JobCancelled. The first one of a pass waits until all children have stopped:
@@ -406,7 +490,7 @@ class StepCall:
             self.branch.raise_cancellation()
         known = self._rules.history.steps.get(self.name)
         was_refused = known is not None and _is_repeated(known)
-        if self.undoes_steps:
+        if self.stepper.is_job_cancelled and self.stepper.undoing.is_in_block:
             return None
         if not (self.stepper.is_job_cancelled or was_refused):
             return None
@@ -414,7 +498,7 @@ class StepCall:
 
     # --- waits ------------------------------------------------------------------------------------------
 
-    async def wait(self, rule: Rule) -> Outcome:
+    async def wait(self, rule: Rule, check_signal: Callable[[], None] = lambda: None) -> Outcome:
         """Check a wait until it is over, and hand its outcome to the body. If the job is cancelled meanwhile,
         the outcome is JobCancelled.
         """
@@ -422,12 +506,12 @@ class StepCall:
             async with self.branch.new_turn(ended.at_ms, overlaps=self._overlaps) as turn:
                 self._turn = turn
                 self.stepper.check()  # a pass that has ended takes no message
-                outcome = await self._settle(self._stamped(ended, turn))
+                outcome = await self._settle(self._stamped(ended, turn), check_signal)
                 if outcome is not None:
                     self.stepper.order.deliver(turn)
                     return outcome
                 self.stepper.order.skip(turn)  # another branch has taken the message, so the wait goes on
-        if self._kind == "jobs" and self._rules.has_begun_wait(self.name):
+        if self.kind == "jobs" and self._rules.has_begun_wait(self.name):
             await self._until_children_have_stopped(rule)
         return await self._raise_job_cancelled()
 
@@ -455,7 +539,7 @@ class StepCall:
             await self.branch.until_maybe_over(self.name)
         return None
 
-    async def _settle(self, entry: Entry) -> Outcome | None:
+    async def _settle(self, entry: Entry, check_signal: Callable[[], None]) -> Outcome | None:
         """Make the end of a wait its outcome. Returns None if another branch has taken its message."""
         has_message = entry.kind == "message" and entry.state == "done"
         if has_message and not self._rules.is_unread(entry):
@@ -466,7 +550,12 @@ class StepCall:
             self.branch.raise_cancellation()
             if entry.state == "timed_out":
                 return Outcome(entry)
-        self._rules.add(entry)
+        if entry.kind == "signal":
+            check_signal()
+            await self.branch.ask(partial(self._rules.accept, received=entry))
+            self.branch.raise_cancellation()
+        else:
+            self._rules.add(entry)
         return Outcome(entry)
 
     # --- functions --------------------------------------------------------------------------------------
@@ -488,11 +577,7 @@ class StepCall:
 
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
-            snapshot = Snapshot(function.run)
             result, error = await self._try(function, step)
-            self.change = self.change or snapshot.change()
-            if isinstance(error, TaskWarning):  # a filter has made it an error, and no try would mend it
-                self.stepper.end(Stop("fail", error))
             is_no_failure = not isinstance(error, Exception) or isinstance(error, Snooze)
             if error is not None and is_no_failure:  # such as Suspended or SystemExit, which are not stored
                 raise error
@@ -521,16 +606,28 @@ class StepCall:
 
     async def _try(self, function: Function, step: RunningStep) -> Ran:
         stepper = self.stepper
-        if stepper.may_undo:
-            stepper.undoing.watch()
+        snapshot = Snapshot(function.run)
+        if database := open_transaction(snapshot.arguments):
+            stepper.fail(
+                f"the step {self.name!r} is inside a transaction of {database}. A wait, a crash or an error "
+                "would roll back the step's work, and the step would not run again. Move the transaction "
+                "into the step's function"
+            )
         running = RunningFunction(self.name, self._started_ms)
         try:
             stepper.emitter.begin_try(step)
             stepper.session.slow_steps.begin_try(stepper.note, running)
-            return await self.branch.run(function, step)
+            ran = await self.branch.run(function, step)
         finally:
             stepper.session.slow_steps.end_try(stepper.note, running)
             stepper.emitter.end_try(step)
+        # The outcome is not stored, since a retry of the job would then miss the change without an error.
+        if change := snapshot.change(stepper.environment.function):
+            stepper.fail(
+                f"in step {self.name!r}, {change}. Later passes do not run the step, and would miss that. "
+                "Return the new value and assign it in the body, or pass a copy"
+            )
+        return ran
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on
@@ -541,8 +638,8 @@ class StepCall:
         branch = self.branch
         if stepper.must_give_way:
             await branch.give_way()
-        if rules.has_unstored_choice:
-            await branch.ask(rules.flush)
+        if rules.has_unstored_choice or rules.must_announce_steps:
+            await branch.ask(rules.refresh)
         if rules.may_have_concurrent_pass(stepper.session.now_ms()):
             await branch.ask(rules.fence)
         branch.raise_cancellation()

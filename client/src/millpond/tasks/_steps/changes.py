@@ -4,8 +4,9 @@ would miss the change.
 Before the function runs, a snapshot notes which parts each list, dict, set and model has. It copies and
 encodes nothing, and calls no `__eq__` of the program.
 
-It covers `self` too, and the outer parts first. It misses changes through a closure, within objects of other
-classes, and beyond the first items of a long container.
+It covers `self` and the variables that a lambda captures, and the outer parts first. It misses changes
+through other closures, within objects of other classes, and beyond the first items of a long container.
+Private fields and global objects may change: a replay does not reset them, so they are caches or connections.
 """
 
 from __future__ import annotations
@@ -32,7 +33,12 @@ _NOT_LOADED: Final = object()
 _SELF: Final = -1
 """Stands for `self` among the positions of arguments."""
 
-_fields_of: Final[Callable[[type], Collection[str]]] = lru_cache(maxsize=1000)(field_names)
+
+def _public_fields(kind: type) -> Collection[str]:
+    return [name for name in field_names(kind) if not name.startswith("_")]
+
+
+_fields_of: Final[Callable[[type], Collection[str]]] = lru_cache(maxsize=1000)(_public_fields)
 
 
 class Snapshot:
@@ -42,10 +48,13 @@ class Snapshot:
         self._function = call.func
         self._containers: list[tuple[int | str, object, int, list[object]]] = []
         """Each with the position or name of its argument, its length, and its first parts."""
-        to_visit: deque[tuple[int | str, object]] = deque(enumerate(call.args))
-        to_visit += call.keywords.items()
+        self.arguments: dict[int | str, object] = dict(enumerate(call.args))
+        self.arguments.update(call.keywords.items())
         if type(call.func) is not FunctionType:  # which has no parts
-            to_visit.append((_SELF, getattr(call.func, "__self__", call.func)))
+            self.arguments[_SELF] = getattr(call.func, "__self__", call.func)
+        elif call.func.__name__ == "<lambda>":
+            self.arguments.update(_captured_by(call.func).items())
+        to_visit = deque(self.arguments.items())
         seen: set[int] = set()
         parts_left = PARTS_MAX
         while to_visit:
@@ -58,14 +67,39 @@ class Snapshot:
             self._containers.append((argument, value, length, parts))
             to_visit += [(argument, part) for part in parts if type(part) not in _SCALARS]
 
-    def change(self) -> tuple[str, str] | None:
-        """Return the names of the function and of an argument that has changed since, if there is one."""
+    def change(self, body: object) -> str | None:
+        """Describe a change since the snapshot, if there is one. `body` is the task's function."""
+        shared: set[int] | None = None
         for argument, value, length, parts in self._containers:
             length_now, parts_now = _contents(value, len(parts))
-            if length_now != length or not all(map(_is_same, parts, parts_now)):
+            if length_now == length and all(map(_is_same, parts, parts_now)):
+                continue
+            shared = shared or _outliving_pass(body, self._function)
+            if shared.isdisjoint((id(value), id(self.arguments[argument]))):
                 function = getattr(self._function, "__qualname__", type(self._function).__qualname__)
-                return function, _name_of(argument, self._function)
+                return f"{function} has changed its argument {_name_of(argument, self._function)!r}"
         return None
+
+
+def _captured_by(function: Any) -> dict[str, object]:
+    captured = {}
+    for at, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        with suppress(ValueError):  # the variable is not assigned yet
+            captured[function.__code__.co_freevars[at]] = cell.cell_contents
+    return captured
+
+
+def _outliving_pass(body: Any, function: object) -> set[int]:
+    """Return the ids of the global objects of both functions, of what the body captures, and of their fields."""
+    body = inspect.unwrap(body)
+    values = list(_captured_by(body).values())
+    for each in (body, function):
+        values += list(getattr(each, "__globals__", {}).values())
+    return {id(part) for value in values for part in (value, *_fields_in(value))}
+
+
+def _fields_in(value: object) -> list[object]:
+    return _contents(value, PARTS_MAX)[1] if _fields_of(type(value)) else []
 
 
 def _contents(value: Any, count: int) -> tuple[int, list[object]]:

@@ -24,10 +24,10 @@ from millpond.tasks._raised import RunningStep, running_branch, running_step
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Overtaken
 from millpond.tasks._steps import branches
-from millpond.tasks._steps.call import Function, Ran, step_timeout
+from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Function, Others, Ran, step_timeout
 from millpond.tasks._steps.expiries import Expiries
-from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.suspension import BRANCH_SECONDS, Suspension, until_idle
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper
+from millpond.tasks._steps.suspension import Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
 from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
 from millpond.wire.errors import MillpondError
@@ -57,6 +57,8 @@ class OnLoop:
         self.expiries = Expiries(job, stepper, self.turns, start)
         self.suspension = Suspension(job, stepper, self.expiries, start)
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
+        self.line = asyncio.Lock()
+        """Held by the new call that waits for stored ones."""
         self.callers: set[asyncio.Task[Any]] = set()
         """The asyncio tasks that are running the coroutine of a step's function."""
 
@@ -114,10 +116,13 @@ async def close_loop(stepper: Stepper, error: BaseException | None, *, cancels: 
 class TaskBranch:
     """One call in the current asyncio task."""
 
+    item = None
+
     def __init__(self, job: object, stepper: Stepper, hooks: Sequence[StepHook]) -> None:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in one"
         self.task = task
+        self.is_body = task is stepper.environment.body_task
         self._stepper = stepper
         self._hooks = hooks
         self._outer_job: object = None
@@ -237,8 +242,7 @@ class TaskBranch:
 
         Any other branch would end at once in a later pass, and the body could see that with `timeout=0`.
         """
-        is_body = self.task is self._stepper.environment.body_task
-        return is_body and not overlaps and self._on_loop.turns.is_free
+        return self.is_body and not overlaps and self._on_loop.turns.is_free
 
     async def deliver(self, turn: int, *, overlaps: bool) -> None:
         turns = self._on_loop.turns
@@ -269,6 +273,20 @@ class TaskBranch:
 
     async def give_way(self) -> None:
         await self._on_loop.suspension.give_way()
+
+    def in_line(self) -> asyncio.Lock:
+        return self._on_loop.line
+
+    async def pause_for_others(self, _skipped: Entry, _quiet_s: float) -> Others:
+        await asyncio.sleep(CATCH_UP_POLL_SECONDS)
+        await let_others_run()
+        stepper = self._stepper
+        if stepper.activity.active > stepper.path.held_calls:
+            return "busy"
+        busy = await branches.busy_branches(self._on_loop.job, stepper.environment.package)
+        if busy.beside_locks is not None:
+            return "busy"
+        return "idle" if busy.any is None else "at locks"
 
     # --- timeouts of the event loop ---------------------------------------------------------------------
 

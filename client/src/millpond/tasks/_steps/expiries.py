@@ -8,8 +8,7 @@ If the timer is gone, the job stops unless the body takes the stored path all th
 sleep after which its task has gone on. Deploys remove those, and most of them decide nothing.
 
 A timer is known by its length, so it may move to another function. If its length has changed, a timer of the
-same kind fires after a second. A heartbeat beside a step repeats all its beats in each pass, and so gets a
-TaskWarning.
+same kind fires after a second. A heartbeat beside a step repeats all its beats in each pass.
 
 These timers can turn out differently in each pass: one around a step in a thread of the body's own, or
 followed only by the plain `step`; one that runs while a newly deployed step holds another branch back; and
@@ -19,7 +18,6 @@ one that began before the first step on a loop that the body has made.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
@@ -30,7 +28,7 @@ from millpond._jobs.history import Entry, Expiry
 from millpond.tasks._raised import leaves_of
 from millpond.tasks._steps.order import rank_of
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.timers import UNSEEN, Timer, Timers
+from millpond.tasks._steps.timers import Timer, Timers
 from millpond.tasks._steps.turns import (
     POLL_SECONDS,
     TIMER_RANK,
@@ -39,12 +37,9 @@ from millpond.tasks._steps.turns import (
     let_others_run,
     loop_time,
 )
-from millpond.tasks._warnings import warn
 
 SLACK_SECONDS: Final = 1.0
 """A later pass waits for a stored timer twice as long as the first pass did, and this much more."""
-FIRINGS_TO_WARN: Final = 20
-"""A task whose timer fires this often between two new calls gets a warning."""
 UNSTORED_MAX: Final = 10_000
 """Beyond this many expiries between two new calls, pauses are left out, so that they fill no history."""
 RECORDED: Final = "\n"
@@ -68,10 +63,8 @@ class Expiries:
         self._stepper = stepper
         self._turns = turns
         self._start = start
-        timers = Timers.of(job)
-        self._is_own_loop = timers is None and not stepper.has_ended
-        """Whether the body has made this loop itself. Its timers are then seen from its first call on."""
-        self.timers = timers or Timers(job)
+        self.timers = Timers.of(job) or Timers(job)
+        """On a loop that the body has made itself, timers are seen from its first call on."""
         self.timers.on_due = self._keep_helper
         self._latest_step = ""
         self._changed_at = loop_time()
@@ -91,14 +84,6 @@ class Expiries:
 
     def begin_call(self, step: str) -> object:
         """Note that a call begins. Returns the argument for `end_call`."""
-        if not self.timers.are_seen:
-            warn(self._stepper.call.task, "loop", UNSEEN % type(self.timers.loop).__name__)
-        elif self._is_own_loop and not self._latest_step:
-            text = (
-                f"the step {step!r} runs on an event loop that the body has made. A timeout that began "
-                "before this call may not expire again in a later pass. Declare the task with `async def`"
-            )
-            warn(self._stepper.call.task, "loop", text)
         self._latest_step = step
         self._changed_at = self.timers.loop.time()
         return self.timers.begin_call()
@@ -187,20 +172,6 @@ class Expiries:
                 self._held[task] = stored
         if self._held:
             self._held = {task: it for task, it in self._held.items() if caller not in (task, body_task)}
-        if unstored and next_step:
-            self._warn_of_heartbeat(unstored)
-
-    def _warn_of_heartbeat(self, expiries: list[_Fired]) -> None:
-        firings = Counter[tuple[object, str]]()
-        for entry, expiry, task in expiries:
-            firings[task, entry.name] += expiry.count
-        [((_, step), most)] = firings.most_common(1)
-        if most >= FIRINGS_TO_WARN:
-            text = (
-                f"a timer has fired {most} times beside the step {step!r}, and each later pass fires it as "
-                "often, without a pause. Put a heartbeat inside its step, and await a step instead of polling"
-            )
-            warn(self._stepper.call.task, "heartbeat", text)
 
     def withdraw_uncaught(self, error: BaseException) -> None:
         """Withdraw each held expiry whose own TimeoutError has ended the body. The next attempt then gives

@@ -108,11 +108,12 @@ class Failures:
     def _is_in_pool(self, branch: object) -> bool:
         return branch is None and threading.get_ident() != self._body_thread
 
-    def note_call_in_thread(self) -> None:
-        """Note that a thread other than the body's begins a call."""
-        item = _running_item()
+    def note_call_in_thread(self) -> object:
+        """Note that a thread other than the body's begins a call, and return its item."""
+        item = running_item()
         self._in_thread.is_first_of_item = item is None or item is not self._in_thread.item
         self._in_thread.item = item
+        return item
 
     def spare_in_pools(self, code: object) -> list[BaseException]:
         """For a new call in a thread, under the lock of `bind`: return the failures that it leaves held."""
@@ -239,7 +240,7 @@ def _is_visible(block: BranchBlock | None) -> bool:
     return block is None or not block.hides_failures()
 
 
-def _running_item() -> object:
+def running_item() -> object:
     """Return what stands for the item of a pool that this thread runs: the frame of its function."""
     frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe())]
     return next(

@@ -1,38 +1,155 @@
-"""Compares the calls of a body with those that earlier passes have stored, as after a deploy (rule J11).
+"""Keeps a pass on the path that earlier passes have stored (rule J11).
 
-A job that begins a new step and never asks for a stored one may have a renamed step, and gives a TaskWarning.
+A renamed step cannot be told from an added one. So a new call must wait for each stored call that was first
+made after its branch's latest outcome. If that call never comes, the job waits for another release, unless
+`current().patched` has declared the change.
+
+A stored call from before that outcome is behind the branch, and was removed or skipped. It only stops a new
+step with the same function, which may have been renamed and moved.
 """
 
 from __future__ import annotations
 
+import zlib
+from collections import defaultdict
 from collections.abc import Container, Iterator
+from contextvars import ContextVar
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
-from millpond._jobs.history import Entry, JobHistory
+from millpond._jobs.history import RUN_MARKER, Entry, JobHistory
+
+if TYPE_CHECKING:
+    from millpond.tasks._rules.passes import Pass
+
+NO_FUNCTION: Final = 1
+"""The `Entry.callee` of a wait."""
+
+_position: Final[ContextVar[tuple[object, object, int]]] = ContextVar("millpond_position")
+"""The mark of a pass, the item of a thread pool or None, and the turn of this branch's latest outcome."""
+
+
+class Path:
+    """The stored calls that one pass has not reached, and the changes that its body has declared."""
+
+    def __init__(self, rules: Pass) -> None:
+        self._rules = rules
+        self._mark = object()
+        self._former: defaultdict[str, set[str]] = defaultdict(set)
+        """For each declared name: its former names, and the empty string if it was added."""
+        self._removed: set[str] = set()
+        self._patterns: set[str] = set()
+        """The declared names that end with `*`."""
+        self._unreached: defaultdict[int | None, list[Entry]] | None = None
+        """Stacks with the latest call on top: all calls under None, those of the body's own branch under 0,
+        and the same by their `callee`.
+        """
+        self.latest_turn = 0
+        """The turn of the outcome that any branch has got last."""
+        self.held_calls = 0
+        """How many new calls wait for stored ones."""
+
+    # --- declared changes -------------------------------------------------------------------------------
+
+    def declare(self, old: str, new: str) -> None:
+        """Note that a step was renamed, added (without `old`) or removed (without `new`)."""
+        if new:
+            self._former[new].add(old)
+        else:
+            self._removed.add(old)
+        if (new or old).endswith("*"):
+            self._patterns.add(new or old)
+
+    def _declared_as(self, name: str) -> list[str]:
+        return [name, *(pattern for pattern in list(self._patterns) if name.startswith(pattern[:-1]))]
+
+    def _former_names(self, name: str) -> Iterator[str]:
+        for declared in self._declared_as(name) if self._former else ():
+            for old in sorted(self._former.get(declared, ())):
+                yield old[:-1] + name[len(declared) - 1 :] if old.endswith("*") else old
+
+    def stored_name(self, name: str) -> str:
+        """Return the name under which this job has a step that may have been renamed."""
+        steps = self._rules.history.steps
+        if not (self._former and isinstance(name, str)) or name in steps:
+            return name
+        return next((old for old in self._former_names(name) if old in steps), name)
+
+    def is_added(self, name: str) -> bool:
+        return bool(self._former) and "" in self._former_names(name)
+
+    # --- positions --------------------------------------------------------------------------------------
+
+    def position(self, item: object) -> int:
+        """Return the turn of the calling branch's latest outcome. A new branch inherits that of its parent,
+        but the `item` of a thread pool inherits nothing from the thread's previous item.
+        """
+        mark, of_item, turn = _position.get((None, None, 0))
+        return turn if mark is self._mark and of_item in (None, item) else 0
+
+    def note_outcome(self, outcome: Entry, item: object) -> None:
+        """Move the calling branch on. An added step has a late turn at an early place, so it does not."""
+        if outcome.turn and not self.is_added(outcome.name):
+            self.latest_turn = outcome.turn
+            _position.set((self._mark, item, outcome.turn))
+
+    def skipped(self, position: int) -> Entry | None:
+        """Return an unreached call that was first made after the turn `position`."""
+        return self._last_unreached(None, position)
+
+    def skipped_by_body(self, position: int, callee: int) -> Entry | None:
+        """Return a call of the body's own branch that rules out a new call of that branch."""
+        moved = None if callee == NO_FUNCTION else self._last_unreached(callee, 0)
+        return moved or self._last_unreached(0, position)
+
+    def _last_unreached(self, key: int | None, position: int) -> Entry | None:
+        if self._unreached is None:
+            stacks = defaultdict[int | None, list[Entry]](list)
+            for entry in sorted(self._rules.history.steps.values(), key=attrgetter("after")):
+                for each in (None, 0, entry.callee) if entry.callee else (None,):
+                    stacks[each].append(entry)
+            self._unreached = stacks
+        stack = self._unreached.get(key, [])
+        while stack and self._is_settled(stack[-1].name):
+            stack.pop()
+        return stack[-1] if stack and stack[-1].after >= position else None
+
+    def _is_settled(self, name: str) -> bool:
+        return name in self._rules.called or not self._removed.isdisjoint(self._declared_as(name))
+
+    def why_stopped(self, name: str, skipped: Entry, position: int) -> str:
+        """Say why a new step must not begin, and how to declare the change."""
+        stored = sorted(self._rules.history.steps.values(), key=attrgetter("after"))
+        ahead = (it.name for it in stored if position <= it.after and not self._is_settled(it.name))
+        first = skipped.name if skipped.after < position else next(ahead, skipped.name)
+        old, new = (RUN_MARKER.sub("*", each) for each in (first, name))
+        what = "an agent's prompt and deps" if new != name else "whatever decides the body's path"
+        return (
+            f"its step {name!r} is new, but the replay has not reached the stored step {first!r}. "
+            f"If the code has changed, first call current().patched(old={old!r}, new={new!r}) for a renamed "
+            f"step, patched(new={new!r}) for an added one, or patched(old={old!r}) for a removed one. "
+            f"Otherwise, compute {what} in a step, and sort sets before looping over them"
+        )
+
+
+def callee_of(function: object) -> int:
+    """Return the `Entry.callee` for a step's function."""
+    while isinstance(function, partial):
+        function = function.func
+    name = str(getattr(function, "__qualname__", type(function).__qualname__))
+    if name.endswith("<lambda>") and (code := getattr(function, "__code__", None)):
+        name += repr((code.co_names, code.co_freevars, code.co_consts))
+    return callee_named(name)
+
+
+def callee_named(name: str) -> int:
+    return NO_FUNCTION + 1 + zlib.crc32(name.encode(errors="replace")) % 1_000_000
 
 
 def left_call(history: JobHistory, called: Container[str], failure: Entry) -> str | None:
     """Return a call that an earlier pass made right after a failure, if this pass has made none of those."""
-    following = [entry.name for entry in _calls(history) if entry.after == failure.turn]
+    calls = (entry for entry in history.steps.values() if entry.state != "tried")
+    following = [entry.name for entry in calls if entry.after == failure.turn]
     has_followed = not following or any(name in called for name in following)
     return None if has_followed else following[0]
-
-
-def skipped_step(
-    history: JobHistory, called: Container[str], *, has_new_calls: bool, has_returned: bool
-) -> str | None:
-    """Return a step with a stored outcome that the body has gone past, and has begun another in place of."""
-    stored = [entry for entry in _calls(history) if entry.name in called]
-    reached = max((entry.after for entry in stored), default=0)
-    for entry in history.steps.values():
-        if entry.name in called or entry.state not in ("done", "failed"):
-            continue
-        is_past = has_returned or (0 < entry.turn <= reached and not entry.overlaps)
-        # An earlier pass has begun the other step if that was called before this outcome, and ended after it.
-        is_replaced = has_new_calls or any(other.after < entry.turn < other.turn for other in stored)
-        if is_past and is_replaced:
-            return entry.name
-    return None
-
-
-def _calls(history: JobHistory) -> Iterator[Entry]:
-    return (entry for entry in history.steps.values() if entry.state != "tried")

@@ -9,7 +9,6 @@ Each call of `current()` ends with one of these functions.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 from msgspec import json
@@ -24,10 +23,10 @@ from millpond.tasks._steps.errors import doubt_about_class, revived, stored_erro
 from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._values.annotations import converter_of, converter_of_member
-from millpond.tasks._values.classes import ClassMissing
+from millpond.tasks._values.classes import ClassMissing, Unstorable, reject
 from millpond.tasks._values.restoring import received_value, restored_value
-from millpond.tasks._values.shape import decode_shape
-from millpond.tasks._warnings import TaskWarning, warn
+from millpond.tasks._values.shape import Tell, decode_shape
+from millpond.wire.errors import InvalidArguments
 
 T = TypeVar("T")
 
@@ -51,7 +50,8 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
 
 def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
     """Note that the body gets this exception, and raise it."""
-    call.stepper.undoing.note_raised(entry, error, call.branch.task)
+    if isinstance(error, JobCancelled):
+        call.stepper.undoing.note_refused(call)
     call.stepper.failures.note(entry, error, call.branch.task, call.code)
     raise error
 
@@ -60,29 +60,12 @@ def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
     """Return what `decode` makes of stored data. If it raises, leave the job to another release."""
     try:
         return decode()
-    except TaskWarning as error:
-        call.stepper.end(Stop("fail", error))
     except Exception as error:  # the validators of the program's models may raise anything
         call.stepper.end_unrunnable(call.name, error)
 
 
-def _tell(call: StepCall, what: str, difference: str) -> None:
-    text = f"the {what} of step {call.name!r} does not arrive as it was sent: {difference}"
-    warn(call.stepper.call.task, what, text)
-
-
-def _warn_of_change(call: StepCall, function: str, argument: str) -> None:
-    text = (
-        f"in step {call.name!r}, {function} has changed its argument {argument!r}. Later passes do not run "
-        "the step, and miss that change. Return what is new, and make the change in the body"
-    )
-    warn(call.stepper.call.task, f"{function} {argument}", text)
-
-
 def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:
     """Return the result of a function, or a placeholder if it is not stored or its class is missing."""
-    if call.change is not None:  # only now, so that a result is stored even if the warning is an error
-        _decoded(call, partial(_warn_of_change, call, *call.change))
     raise_if_failed(call, outcome)
     stepper = call.stepper
     entry = outcome.entry
@@ -93,8 +76,8 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
         if shape is not None and shape.lost:
             return placeholder(what, shape.lost, stepper.refuse, class_name=shape.type)
         try:
-            return restored_value(entry.value, shape, converter, partial(_tell, call, "result"))
-        except ClassMissing as error:
+            return restored_value(entry.value, shape, converter, reject)
+        except (ClassMissing, Unstorable) as error:
             return placeholder(what, str(error), stepper.refuse)
 
     return _decoded(call, restored)
@@ -111,12 +94,30 @@ def checked_message(received: Entry, kind: Any) -> Entry:
         return received
     try:
         if received.state == "done":
-            shape = decode_shape(received.shape)
-            converter_of_member(converter, shape.type if shape else "").decode(bytes(received.value))
+            _sent_value(received, converter, reject)
     except Exception as error:  # the validators of the program's models may raise anything
         reason = f"the message on the channel {received.channel!r} is not of the type for {received.name!r}"
         return replace(received, error=stored_error(InvalidMessage(f"{reason}: {error}")))
     return received
+
+
+def check_signal(call: StepCall, kind: Any) -> None:
+    """Before a wait accepts its signal: unless that fits the type `kind`, wait for another release or signal."""
+    try:
+        converter = converter_of(kind)
+    except TypeError:  # `of_sender` reports that
+        return
+    try:
+        _sent_value(call.stepper.rules.history.signals[call.name], converter, reject)
+    except Exception as error:  # the validators of the program's models may raise anything
+        reason = f"its signal {call.name!r} has the wrong type, so send it again with another value: {error}"
+        call.stepper.end(Stop("unfit", InvalidArguments(task=call.stepper.call.task, reason=reason)))
+
+
+def _sent_value(sent: Entry, converter: Json[Any], tell: Tell | None = None) -> Any:
+    shape = decode_shape(sent.shape)
+    read = converter_of_member(converter, shape.type if shape else "").decode(bytes(sent.value))
+    return received_value(read, shape, converter, tell)
 
 
 def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
@@ -134,13 +135,7 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
         sent = call.stepper.rules.history.signals[call.name]
     else:
         sent = entry
-
-    def received() -> Any:
-        shape = decode_shape(sent.shape)
-        read = converter_of_member(converter, shape.type if shape else "").decode(bytes(sent.value))
-        return received_value(read, shape, converter, partial(_tell, call, entry.kind))
-
-    return _decoded(call, received)
+    return _decoded(call, lambda: _sent_value(sent, converter))
 
 
 def of_children(

@@ -13,7 +13,8 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, TypeVar
 
 from msgspec.structs import replace
@@ -31,8 +32,8 @@ from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.errors import Doubt
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
+from millpond.tasks._steps.sends import Sends
 from millpond.tasks._steps.undoing import Undoing, Unwinding
-from millpond.tasks._warnings import TaskWarning, warn
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
 
@@ -50,6 +51,10 @@ AGAIN_SECONDS: Final = 1.0
 DELIVERIES_MAX: Final = 100
 """A job that makes progress after this many deliveries of one message continues with a new message. Its
 task's count of retries starts again at each result, but its queue counts all failures of a message.
+"""
+BRANCH_SECONDS: Final = 10.0
+"""How long a pass that has got further than the last one waits for a branch that runs the program's own code
+outside steps.
 """
 KEEP_OPEN_SECONDS_MAX: Final = 60.0
 """The longest that a pass whose calls all wait is kept open for branches that are busy outside steps."""
@@ -106,10 +111,9 @@ class BodyEnvironment(NamedTuple):
     """The asyncio task of the body, if that is a coroutine."""
     threads: Executor | None
     """Where `astep` runs plain functions. None: in the default executor of its event loop."""
-    is_graceful: bool
-    """Whether the task has `graceful_cancel`."""
-    is_explicit: bool
-    """Whether that option is "explicit"."""
+    function: object
+    """The task's function."""
+    sends: Sends
     runs_again: bool
     """Whether the task has `on_unread="run_again"`."""
     outer_error: BaseException | None
@@ -133,7 +137,8 @@ class Stepper:
         """`delivery` is as `Current.delivery`."""
         _asyncio_log.addFilter(_is_no_suspension)  # adding it again does nothing
         self.call = admission.delivery.call
-        self.rules = Pass(admission, attempt, is_redelivery=delivery > 0, is_graceful=environment.is_graceful)
+        self.rules = Pass(admission, attempt, is_redelivery=delivery > 0)
+        self.path = paths.Path(self.rules)
         self.session = session
         self.environment = environment
         self.activity = Activity()
@@ -164,8 +169,7 @@ class Stepper:
         """The stored failures that the body has got with a class that may not be their own, and why."""
         self.agent_runs: dict[str, Any] = {}
         """The `_agents.runs.Runs` of each agent, by its name."""
-        self.resumed_tasks: set[object] = set()
-        """The asyncio tasks that have resumed unfinished work of an earlier pass. What follows it is new."""
+        self.unrunnable_since_ms = admission.status and admission.status.unfit_since_ms
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
@@ -190,19 +194,13 @@ class Stepper:
     def undoing(self) -> Undoing:
         """It is made at its first use, which most passes never have."""
         if self._undoing is None:
-            undoing = _undoing_of(self)
             with self._lock:
-                self._undoing = self._undoing or undoing
+                self._undoing = self._undoing or Undoing(self)
         return self._undoing
 
     @property
-    def _has_refused(self) -> bool:
+    def has_refused(self) -> bool:
         return self._undoing is not None and self._undoing.has_refused
-
-    @property
-    def may_undo(self) -> bool:
-        """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
-        return self.environment.is_graceful or self.is_job_cancelled
 
     @property
     def is_given_up(self) -> bool:
@@ -212,7 +210,7 @@ class Stepper:
     @property
     def is_job_cancelled(self) -> bool:
         """Whether the job is known to be cancelled gracefully (rule J13)."""
-        return self.rules.is_undoing or self._has_refused
+        return self.rules.is_undoing or self.has_refused
 
     @property
     def is_replaying(self) -> bool:
@@ -250,14 +248,14 @@ class Stepper:
         if not is_cleaning_up and threading.get_ident() not in self._suspended_threads:
             self._has_cut_off_thread = True
 
-    def begin(self, name: str, kind: Kind, after: int) -> Entry | None:
+    def begin(self, name: str, kind: Kind, after: int, callee: int) -> Entry | None:
         """Note that a step is called, and return what is stored about it. `after`: the latest turn that the
         body has got.
         """
         self.check()
         try:
             with self._lock:
-                known = self.rules.begin(name, kind, after)
+                known = self.rules.begin(name, kind, after, callee)
         except InvalidArguments as error:
             self.end(Stop("unfit", error))
         except InvalidRequest as error:
@@ -269,7 +267,29 @@ class Stepper:
     @property
     def must_give_way(self) -> bool:
         """Whether the pass is to end before the next function, so that another pass runs that."""
+        if self.environment.sends.unnamed:  # another pass would fail the job
+            return False
         return self.environment.is_worker_stopping() or self._needs_new_message
+
+    def skipped(self, position: int) -> Entry | None:
+        """As `Path.skipped`, in any thread."""
+        with self._lock:
+            return self.path.skipped(position)
+
+    def skipped_by_body(self, position: int, callee: int) -> Entry | None:
+        with self._lock:
+            return self.path.skipped_by_body(position, callee)
+
+    @contextmanager
+    def holding_call(self) -> Iterator[None]:
+        """Surround the wait of a new call for stored ones."""
+        with self._lock:
+            self.path.held_calls += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self.path.held_calls -= 1
 
     @property
     def _needs_new_message(self) -> bool:
@@ -335,6 +355,10 @@ class Stepper:
         """Bound the time for which a pass is kept open for branches that are busy outside steps."""
         return min(wanted_s, KEEP_OPEN_SECONDS_MAX, self.environment.limit_s / 4)
 
+    def fail(self, reason: str) -> NoReturn:
+        """Fail the job for a mistake of its body, which the body must not catch."""
+        self.end(Stop("fail", InvalidRequest(reason=reason)))
+
     def refuse(self, reason: str) -> NoReturn:
         """Stop the job, because its body uses a value that is not stored."""
         if self.is_over:  # no pass is left to end, as when the body has returned that value
@@ -380,22 +404,6 @@ class Stepper:
                 return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
         return None
 
-    def _warn_of_skipped_step(self, *, has_returned: bool) -> None:
-        rules = self.rules
-        name = paths.skipped_step(
-            rules.history, rules.called, has_new_calls=rules.has_new_calls, has_returned=has_returned
-        )
-        if name is None:
-            return
-        text = (
-            f"job {self.call.id} has begun a new step, and has never asked for its stored step {name!r}. If "
-            "that was renamed, it has run again. Keep a step's name until the jobs that have it have ended"
-        )
-        try:
-            warn(self.call.task, "a skipped step", text)
-        except TaskWarning as error:
-            self.stop = Stop("fail", error)
-
     # --- the end of the body ----------------------------------------------------------------------------
 
     def leave(self, error: BaseException | None) -> None:
@@ -407,9 +415,12 @@ class Stepper:
         self._decide_end(error)
         if self.stop is None:
             self.stop = self._stop_for_other_class()
-        has_returned = self.stop is None and error is None
-        if has_returned or (self.stop is not None and self.stop.pause is not None):
-            self._warn_of_skipped_step(has_returned=has_returned)
+        stop = self.stop
+        if stop is not None and stop.kind == "snooze" and stop.is_orderly and stop.next_run is None:
+            sends = self.environment.sends
+            self.rules.pending += sends.entries(self.rules.history)
+            if sends.unnamed:
+                self.stop = Stop("fail", sends.error())
 
     def _decide_end(self, error: BaseException | None) -> None:
         is_paused = self.stop is not None and self.stop.is_orderly and self.stop.next_run is None
@@ -425,11 +436,11 @@ class Stepper:
             return
         if error is not None:
             if self.is_undone_by(error):
-                self.stop = self.stop_after_undoing(error)
+                self.stop = self.stop_after_undoing()
         elif self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
-        elif self.is_undone_by(None) and not self.undoing.has_missed_cancellation:
-            self.stop = self.stop_after_undoing(None)
+        elif self.is_undone_by(None):
+            self.stop = self.stop_after_undoing()
         else:
             self.stop = self._stop_for_other_path()
 
@@ -437,15 +448,13 @@ class Stepper:
         """Whether this end of the body makes the job cancelled: a call has raised JobCancelled, and the body
         has returned, or has raised nothing else.
         """
-        if not self._has_refused:
+        if not self.has_refused:
             return False
         return error is None or _is_cancellation_of_job(error)
 
-    def stop_after_undoing(self, error: BaseException | None) -> Stop:
-        """Return how a cancelled job ends whose body has returned, or has raised `error`. It fails if some of
-        its steps may not have been undone.
-        """
-        doubt = self.undoing.why_in_doubt(error)
+    def stop_after_undoing(self) -> Stop:
+        """Return how a cancelled job ends. It fails if some of its steps may not have been undone."""
+        doubt = self.undoing.why_in_doubt()
         if doubt is not None:
             return Stop("fail", InvalidRequest(reason=doubt))
         return Stop("cancelled", is_orderly=True)
@@ -498,7 +507,7 @@ class Stepper:
             for on_loop in list(self.loops.values()):
                 on_loop.expiries.timers.on_due = None
             self.loops = {}
-            self.resumed_tasks.clear()
+            self._undoing = None
             self.environment = self.environment._replace(is_cancelled=bool, body_task=None)
 
     def hides_exception(self) -> bool:
@@ -553,15 +562,6 @@ class Stepper:
         return retrying
 
 
-def _undoing_of(stepper: Stepper) -> Undoing:
-    """A task without `graceful_cancel` infers too, since a deploy may have removed that during a refund."""
-    if stepper.environment.is_explicit:
-        return Undoing(stepper)
-    from millpond.tasks._steps.inferred.undoing import InferredUndoing  # noqa: PLC0415 - it loads asyncio
-
-    return InferredUndoing(stepper)
-
-
 def _not_after(pause: Pause, wake_ms: int) -> Pause:
     """Return the pause, changed so that the next pass begins by `wake_ms` at the latest."""
     return replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
@@ -573,8 +573,11 @@ def _has_suspension(error: BaseException | None) -> bool:
 
 
 def _is_cancellation_of_job(error: BaseException) -> bool:
-    """Whether an exception is JobCancelled or stands for it, or a group of nothing else."""
-    return all(isinstance(leaf, JobCancelled | Unwinding) for leaf in leaves_of(error))
+    """Whether an exception is JobCancelled, stands for it or was raised `from` it, or is a group of such."""
+    return all(
+        isinstance(leaf, JobCancelled | Unwinding) or isinstance(leaf.__cause__, JobCancelled)
+        for leaf in leaves_of(error)
+    )
 
 
 def _stop_for(error: Exception) -> Stop:

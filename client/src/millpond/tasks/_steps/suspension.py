@@ -21,13 +21,9 @@ from millpond.tasks._raised import Suspended
 from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.branches import Busy, busy_branches
 from millpond.tasks._steps.expiries import Expiries
-from millpond.tasks._steps.stepper import Stepper
+from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper
 from millpond.tasks._steps.turns import StartHelper, let_others_run_shared, loop_time
 
-BRANCH_SECONDS: Final = 10.0
-"""How long a pass that has got further than the last one waits for a branch that runs the program's own code
-outside steps.
-"""
 LIBRARY_SECONDS: Final = 0.2
 """How long a pass waits for any other busy branch, such as the reader of a connection."""
 KEEP_OPEN_SHARE: Final = 0.1
@@ -191,8 +187,8 @@ class Suspension:
         # A task at a lock may be waiting for a branch that sleeps, and then goes on in the next pass. So it
         # counts as busy only if the job waits for a signal or a message, which that task may have to ask for.
         branch = busy.any if awaits_people else busy.beside_locks
+        self._reject_timeouts(has_busy_branch=branch is not None)
         if branch is None:
-            self._warn_of_timers()
             self._suspend()
         if stepper.environment.is_worker_stopping():
             self._suspend(next_pass_ms=0)
@@ -206,7 +202,6 @@ class Suspension:
             if is_program_busy:
                 template = "job %s cuts off a branch that is busy outside steps: %s"
                 _log.warning(template, stepper.call.id, busy.of_program)
-            self._warn_of_timers()
             self._suspend(max(NEXT_PASS_MS, NEXT_PASS_FACTOR * waited_ms))
 
     def _suspend(self, next_pass_ms: int | None = None) -> NoReturn:
@@ -214,15 +209,20 @@ class Suspension:
             self._expiries.bind()  # the cancellations become final, so their causes do too
         self._stepper.suspend(next_pass_ms)
 
-    def _warn_of_timers(self) -> None:
-        """Warn once if a call waits within a timeout of the event loop, which cannot outlast the pass."""
-        if not self._stepper.has_news:  # an earlier pass has had the same waits
+    def _reject_timeouts(self, *, has_busy_branch: bool) -> None:
+        """Fail the job if a timeout of the event loop is to end a wait, since it would end with the pass. A
+        busy branch may have timeouts of its own, and the tries of a function end by themselves.
+        """
+        stepper = self._stepper
+        waits = {name: task for name, task in self._tasks.items() if stepper.rules.waits[name].kind != "step"}
+        if not waits:
             return
-        limited = {timer.task for timer in self._expiries.timers.running()}
-        for name, task in self._tasks.items():
-            if task in limited:
-                template = (
-                    "job %s waits in step %r within a timeout of the event loop, which ends with the pass"
+        waiting = {stepper.environment.body_task, *waits.values()}
+        for timer in self._expiries.timers.running():
+            if timer.is_timeout and (timer.task in waiting or not has_busy_branch):
+                name = next((name for name, task in waits.items() if task is timer.task), next(iter(waits)))
+                stepper.fail(
+                    f"the step {name!r} waits inside an asyncio timeout, which would never expire, because "
+                    "the job leaves its worker. Pass timeout= to the wait, or use"
+                    " using(timeout=…) for children"
                 )
-                _log.warning(template, self._stepper.call.id, name)
-                return

@@ -12,14 +12,14 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any, Final, TypeVar
 
 from millpond._jobs.history import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_job, running_step
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._steps.call import Function, Ran
-from millpond.tasks._steps.emitting import is_on_event_loop
+from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Function, Others, Ran
+from millpond.tasks._steps.emitting import is_on_event_loop, running_task
 from millpond.tasks._steps.stepper import Stepper
 
 T = TypeVar("T")
@@ -67,9 +67,21 @@ class ThreadBranch:
 
     def __init__(self, stepper: Stepper) -> None:
         self._stepper = stepper
-        if threading.get_ident() != stepper.environment.body_thread:
+        is_body_thread = threading.get_ident() == stepper.environment.body_thread
+        self.is_body = is_body_thread and running_task() is stepper.environment.body_task
+        self.item = None
+        if not is_body_thread:
             stepper.has_threads = True
-            stepper.failures.note_call_in_thread()
+            self.item = stepper.failures.note_call_in_thread()
+
+    def in_line(self) -> nullcontext[None]:
+        return nullcontext()
+
+    async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
+        time.sleep(CATCH_UP_POLL_SECONDS)  # noqa: ASYNC251 - a thread blocks
+        may_have_threads = self._stepper.has_threads or skipped.overlaps
+        longest_s = math.inf if self._stepper.session.has_real_time else SECONDS_IN_TESTS
+        return "busy" if quiet_s < (longest_s if may_have_threads else QUIET_SECONDS) else "idle"
 
     def offset_ms(self) -> int:
         return 0

@@ -35,11 +35,13 @@ does not, since no stall changes its turn.
 """
 ROUNDING_SECONDS: Final = 0.00237
 """Is added before a length is rounded, so that none that people write lies at the edge between two."""
-UNSEEN: Final = (
+_UNSEEN: Final = (
     "the timers of the event loop %s cannot be seen, so a timeout around a step may not expire again in a "
     "later pass. Use the loop of asyncio or uvloop, or `using(timeout=…)`"
 )
 
+_TIMEOUTS: Final = ("_on_timeout", "_handle_timeout", "_release_waiter", "_timeout", "cancel")
+"""The callbacks of the timeouts of asyncio and anyio, and of `call_later(seconds, task.cancel)`."""
 _log: Final = logging.getLogger("millpond")
 _calling_job: Final[ContextVar[object]] = ContextVar("millpond_call", default=None)
 """The job whose call of a step is under way in this context."""
@@ -72,6 +74,10 @@ class Timer:
     def kind(self) -> str:
         """The name of its callback. It is only ever compared with that of another timer."""
         return getattr(self.callback.func, "__qualname__", "")
+
+    @property
+    def is_timeout(self) -> bool:
+        return self.kind.rpartition(".")[2] in _TIMEOUTS
 
     @property
     def is_running(self) -> bool:
@@ -269,7 +275,7 @@ def check_loop() -> None:
     """Log a warning if the timers of the running loop cannot be seen."""
     with closing(Timers(object())) as timers:
         if not timers.are_seen:
-            _log.warning(UNSEEN, type(timers.loop).__name__)
+            _log.warning(_UNSEEN, type(timers.loop).__name__)
 
 
 async def watched(job: object, body: Awaitable[T]) -> T:

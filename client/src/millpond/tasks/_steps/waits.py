@@ -57,12 +57,12 @@ def for_time(call: StepCall, until: Until) -> Coroutine[Any, Any, Outcome]:
     return call.outcome(anew)
 
 
-def for_signal(call: StepCall, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
-    """Return the coroutine that gets the outcome of a wait for a signal."""
+def for_signal(call: StepCall, kind: Any, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
+    """Return the coroutine that gets the outcome of a wait for a signal of the type `kind`."""
 
     def anew(waiting: Entry | None) -> Awaitable[Outcome]:
         rule = partial(call.stepper.rules.wait, name=call.name, until_ms=_until_ms(call, timeout, waiting))
-        return call.wait(rule)
+        return call.wait(rule, partial(results.check_signal, call, kind))
 
     return call.outcome(anew)
 

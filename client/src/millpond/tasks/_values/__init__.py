@@ -3,9 +3,9 @@
 To find the shape, the value is encoded and decoded again. Then what was *sent* is compared with what was
 *read*, part by part. A reader decodes the JSON as its annotation says, and then applies the shape.
 
-The result of a step gets its types back, also where the annotation is missing or says `Any`. Arguments, the
-results of tasks, signals and messages keep their JSON form there, and the program is told of that.
-`untyped` has the exception: a few standard types, for parameters without an annotation.
+The result of a step gets its types back, also where the annotation is missing or says `Any`. So does the
+result of a task. An argument, a signal or a message that would lose its type there is rejected. `untyped` has
+the exception: a few standard types, for parameters without an annotation.
 
 Restoring never imports a module, since the names of classes come from stored data.
 

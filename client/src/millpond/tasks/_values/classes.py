@@ -11,7 +11,7 @@ from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
 from pathlib import Path, PurePath
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 from uuid import UUID
 
 import msgspec
@@ -39,6 +39,11 @@ _FORMER_MODULES: Final = ("millpond._core.tasks.", "millpond._core.durations")
 
 class Unstorable(Exception):
     """A value would not come back from JSON as it is."""
+
+
+def reject(difference: str) -> NoReturn:
+    """The `Tell` of those who accept no difference."""
+    raise Unstorable(difference)
 
 
 class ClassMissing(LookupError):

@@ -44,11 +44,20 @@ def restored_value(
     return read if shape is None else Reader(tell, keeps_types=True).restored(read, shape)
 
 
-def received_value(read: Any, shape: Shape | None, converter: Json[Any], tell: Tell | None = None) -> Any:
+def received_value(
+    read: Any,
+    shape: Shape | None,
+    converter: Json[Any],
+    tell: Tell | None = None,
+    *,
+    keeps_tuples: bool = False,
+) -> Any:
     """Return what was sent, given what `converter` has read. Raises as `restored_value` does."""
     if shape is None:
         return read
-    return Reader(tell, keeps_types=False, is_open=has_part(converter, OPEN)).restored(read, shape)
+    return Reader(
+        tell, keeps_types=False, is_open=has_part(converter, OPEN), keeps_tuples=keeps_tuples
+    ).restored(read, shape)
 
 
 def converted(read: Any, kind: Any) -> Any:
@@ -76,8 +85,11 @@ def arrives_as(name: str, read: object) -> str:
 class Reader:
     """Applies a shape to what was read from JSON."""
 
-    def __init__(self, tell: Tell | None = None, *, keeps_types: bool, is_open: bool = True) -> None:
+    def __init__(
+        self, tell: Tell | None = None, *, keeps_types: bool, is_open: bool = True, keeps_tuples: bool = False
+    ) -> None:
         self._tell = tell
+        self._keeps_tuples = keeps_tuples
         self._is_open = is_open
         """As for a comparison. A type that the annotation converts, as a UUID to a str, is not lost."""
         self._keeps_types = keeps_types
@@ -105,6 +117,8 @@ class Reader:
                 self._note(arrives_as(shape.type.rpartition(":")[2], read), path)
             if is_plain:
                 return read
+            if shape.type == "tuple" and type(read) is list and self._is_open and self._keeps_tuples:
+                return tuple(self._with_parts(read, shape, path))
         elif shape.type == "float":
             return float(shape.detail)
         elif shape.type in ("tuple", "set", "frozenset"):  # a set can only take items that are hashable

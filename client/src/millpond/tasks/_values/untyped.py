@@ -16,19 +16,20 @@ _EXACT: Final = (str, int, bool, type(None))
 _KEPT: Final = (Decimal, bytes)
 
 
-def is_plain(value: Any) -> bool:
-    """Whether a value is plain JSON, so that it needs no shape."""
+def is_plain(value: Any, arrays: tuple[type, ...] = (list, tuple)) -> bool:
+    """Whether a value is plain JSON, if these types count as its arrays."""
     if isinstance(value, dict):
-        return all(type(key) is str for key in value) and all(map(is_plain, value.values()))
+        return all(type(key) is str for key in value) and all(is_plain(it, arrays) for it in value.values())
     if isinstance(value, list | tuple):
-        return all(map(is_plain, value))
+        return isinstance(value, arrays) and all(is_plain(item, arrays) for item in value)
     return type(value) in _EXACT or (type(value) is float and math.isfinite(value))
 
 
 def untyped_value(value: object) -> tuple[bytes, Shape | None]:
     """Return the JSON and the shape of an argument. Raises TypeError and Unstorable."""
     data, shape = copy_of(_as_received(value))
-    # Workers of the previous release restore types only from a copy.
+    if is_plain(value):  # only tuples need the shape
+        return bytes(data), shape
     return bytes(data), shape and Shape(copy=(data, shape), is_untyped=True)
 
 
@@ -39,7 +40,11 @@ def _as_received(value: Any) -> Any:
             raise TypeError("JSON has only string keys; annotate the parameter, as in dict[int, str]")
         return {plain_string(key): _as_received(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return list(map(_as_received, value))
+        if hasattr(value, "_fields"):
+            raise TypeError(
+                f"a {type(value).__name__} would lose its field names; annotate the parameter with its type"
+            )
+        return (list if isinstance(value, list) else tuple)(map(_as_received, value))
     return value if type(value) in _EXACT or type(value) in _KEPT else _as_base_type(value)
 
 
