@@ -145,7 +145,9 @@ class InOutbox:
 
 
 def outbox_for(task: Task[Any, Any], aliases: list[str]) -> InOutbox | None:
-    """Return the outbox for a task's jobs in the open transactions of these databases. Raises InvalidConfig."""
+    """Return the outbox for a task's jobs in the open transactions of these databases. Raises
+    InvalidConfig.
+    """
     from millpond.django.project import app  # noqa: PLC0415 - `after_commit` does not need it
 
     is_in_test_case = any(map(is_of_test_case, connections[aliases[0]].atomic_blocks))

@@ -303,7 +303,9 @@ class Current(StepCalls):
             stepper.end(Stop("fail", sends.error()))
 
     def _has_enqueued(self, job: str) -> bool:
-        """Note the enqueue of a job with an ID, and return whether the body has made it in an earlier pass."""
+        """Note the enqueue of a job with an ID, and return whether the body has made it in an earlier
+        pass.
+        """
         stepper = self.stepper
         return self._is_in_body and self._sent().is_repeat(
             job, None if stepper is None else self._loaded(stepper).rules.history
@@ -466,7 +468,9 @@ class Current(StepCalls):
             return self._numbers().next_name(name)
 
     def _check_order(self, name: str, problem: str, task: object = None) -> None:
-        """Fail the job if another pass may use a name in another order. `task`: the asyncio task that does."""
+        """Fail the job if another pass may use a name in another order. `task`: the asyncio task that
+        does.
+        """
         block = running_branch.get()
         branch = task or (block.branch if block else _calling_branch())
         with _beginning:

@@ -173,7 +173,9 @@ class Signature:
             raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 
     def check_fields(self, arguments: bytes) -> None:
-        """Raise InvalidArguments if an argument has a field that its annotation lacks, which workers reject."""
+        """Raise InvalidArguments if an argument has a field that its annotation lacks, which workers
+        reject.
+        """
         if not self._is_strict:
             return
         if b":{" not in arguments and b":[" not in arguments:  # only scalars, which have no fields

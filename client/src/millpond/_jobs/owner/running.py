@@ -148,7 +148,9 @@ def _with_steps(status: Status, trace: tuple[str, str] | None, baggage: str = ""
 
 
 def _with_steps_of(status: Status, delivery: Delivery) -> Status:
-    """As `_with_steps`, for steps that this delivery has begun. A cancellation then lets the job undo them."""
+    """As `_with_steps`, for steps that this delivery has begun. A cancellation then lets the job undo
+    them.
+    """
     status = _with_steps(status, delivery.trace, delivery.baggage)
     if delivery.is_graceful and not owned_of(status).is_graceful:
         return with_owned(status, is_graceful=True)
@@ -564,7 +566,9 @@ def peek(change: Change, command: Peek) -> Answer:
 
 
 def signal(change: Change, command: Signal) -> Answer:
-    """Store a signal and wake the job, unless the wait has accepted an earlier one or is past its deadline."""
+    """Store a signal and wake the job, unless the wait has accepted an earlier one or is past its
+    deadline.
+    """
     name = command.name
     value = command.value
     if len(value) > (bytes_max := change.value_bytes_max):

@@ -306,7 +306,9 @@ class Steps:
         return self._signals(name).get(name)
 
     def _take_for_signal(self, entry: Entry) -> bool:
-        """Note a signal, or the start or the end of its wait. Returns False if the entry has lost the race."""
+        """Note a signal, or the start or the end of its wait. Returns False if the entry has lost the
+        race.
+        """
         signals = self._signals(entry.name)
         known = signals.get(entry.name)
         replaces = entry.state == "sent" and entry.index > 0

@@ -90,7 +90,9 @@ def _captured_by(function: Any) -> dict[str, object]:
 
 
 def _outliving_pass(body: Any, function: object) -> set[int]:
-    """Return the ids of the global objects of both functions, of what the body captures, and of their fields."""
+    """Return the ids of the global objects of both functions, of what the body captures, and of their
+    fields.
+    """
     body = inspect.unwrap(body)
     values = list(_captured_by(body).values())
     for each in (body, function):

@@ -102,7 +102,9 @@ def checked_message(received: Entry, kind: Any) -> Entry:
 
 
 def check_signal(call: StepCall, kind: Any) -> None:
-    """Before a wait accepts its signal: unless that fits the type `kind`, wait for another release or signal."""
+    """Before a wait accepts its signal: unless that fits the type `kind`, wait for another release or
+    signal.
+    """
     try:
         converter = converter_of(kind)
     except TypeError:  # `of_sender` reports that
