@@ -1,6 +1,6 @@
 """The pages of the site, and their addresses."""
 
-from django.db import connection, transaction
+from django.db import transaction
 from django.forms import modelform_factory
 from django.http import FileResponse, HttpRequest, HttpResponse, HttpResponseBase
 from django.shortcuts import get_object_or_404
@@ -21,8 +21,8 @@ def upload(request: HttpRequest) -> HttpResponse:
         return HttpResponse(form.errors.as_text(), "text/plain", status=400)
     with transaction.atomic():
         photo = form.save()
-        make_thumbnail.using(outbox=connection).enqueue(photo.pk)
-        thank.using(outbox=connection).enqueue(photo.owner)
+        make_thumbnail.enqueue(photo.pk)
+        thank.enqueue(photo.owner)
     return HttpResponse(f"/photos/{photo.pk}/thumbnail\n", "text/plain", status=201)
 
 
