@@ -96,6 +96,7 @@ class Admin:
 
     Raises:
         UnknownTopic: The topic does not exist.
+        InvalidRequest: The topic is the state of an app with unfinished jobs. Use `TaskAdmin.delete`.
     """
     describe_topic = _as_blocking(asyncio_admin.Admin.describe_topic)
     """Describe a topic, including the log offsets of its partitions.
@@ -934,6 +935,7 @@ class Admin:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
         GroupNotEmpty: The queue has workers. The error names workers to stop first.
+        InvalidRequest: The queue is a task queue, whose finished jobs would run again.
     """
     peek = _as_blocking(asyncio_admin.Admin.peek)
     """List a queue's messages without leasing them.
