@@ -121,7 +121,7 @@ def test_emails_that_failed_are_sent_once_the_program_is_fixed(example: Example,
         producer.send("signups", b'{"signup": "s-2", "email": "bob@example.com"}')
     worker = ("-m", "millpond", "work", "signups", "mailer:welcome", "--group", "mailer", "--json")
     with example.running("inbox.py"):
-        with example.running(*worker, "--retries", "0.1"):
+        with example.running(*worker, "--retries", "0.1s"):
             until(lambda: inbox.exists() and sync_client.admin.peek("signups", "mailer", state="dead") != [])
         assert [line for line in inbox.read_text().splitlines() if "Dear" in line] == ["Dear Ann,"]
         page, text = (EXAMPLES / "emails" / "README.md").read_text(), program.read_text()

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from millpond.tasks import Current
 from millpond.testing import LocalCluster
 from tests.integration.manual.quickstart import ROOT, blocks, localhost
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -69,7 +70,7 @@ class Deployment:
         new_step = 'await job.astep("new", int)' if "astep" in self.code else 'job.step("new", int)'
         first_line = ":\n    job = current()\n"
         before, _, after = self.code.rpartition(first_line)
-        self.release(f"{before}{first_line}    {new_step}\n{after}")
+        self.release(f"{before}{first_line}    job.patched(new='new')\n    {new_step}\n{after}")
         return caller
 
     def effects(self):
@@ -95,7 +96,7 @@ def test_the_programs_of_the_guide_repeat_only_the_function_whose_worker_is_kill
 
 @pytest.mark.parametrize(("program", "test"), [(0, 0), (1, 1)])
 def test_the_tests_of_the_guide_pass(millpond_tasks, program, test):
-    ((_, tests, _),) = blocks((ROOT / "docs/tasks/running-workflows.md").read_text(), "py")
+    _, tests, _ = blocks((ROOT / "docs/tasks/running-workflows.md").read_text(), "py")[-1]
     names = {"__name__": "guide"}
     exec(compile(PROGRAMS[program][1] + tests, "running-workflows.md", "exec", dont_inherit=True), names)
     [it for name, it in names.items() if name.startswith("test_")][test](millpond_tasks)
@@ -153,3 +154,13 @@ def test_new_code_for_new_jobs_only(recipes, millpond_tasks):
     millpond_tasks.drain()
     recipes.names["VERSION"] = 2
     assert [old.result(), recipes.sign_up.enqueue("bob").result()] == ["the full price", "a discount"]
+
+
+def test_the_version_step_can_be_deployed_while_jobs_sleep(recipes, millpond_tasks, monkeypatch):
+    with monkeypatch.context() as before_the_deploy:
+        before_the_deploy.setattr(Current, "step", lambda *_: 1)  # as if the body lacked the step
+        job = recipes.sign_up.enqueue("ann")
+        millpond_tasks.drain()
+    assert [step.name for step in job.info().steps] == ["trial"]
+    recipes.names["VERSION"] = 1
+    assert job.result() == "the full price"

@@ -52,6 +52,8 @@ class Seconds(click.FloatRange):
 
 
 def _parse_duration(text: str) -> float:
+    if _NUMBER.fullmatch(number := text.strip().removesuffix("s")):
+        return float(number)
     try:
         return float(text)
     except ValueError:

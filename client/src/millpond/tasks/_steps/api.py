@@ -254,8 +254,9 @@ class StepCalls:
 
         A cancelled child finishes only when it has undone its steps, or is cancelled with `force=True`.
 
-        In a coroutine, use `acall_many`. Cancelling an asyncio task that awaits the children does not cancel
-        them.
+        Cancelling an asyncio task that awaits the children does not cancel them.
+
+        In a coroutine, use `acall_many`.
 
         Args:
             name: The step's name, unique within the job.
@@ -281,8 +282,9 @@ class StepCalls:
     ) -> list[Any]:
         """Run child jobs concurrently, and wait for all of them to finish.
 
-        A cancelled child finishes only when it has undone its steps, or is cancelled with `force=True`. Cancelling an asyncio task that awaits the children does not cancel
-        them.
+        A cancelled child finishes only when it has undone its steps, or is cancelled with `force=True`.
+
+        Cancelling an asyncio task that awaits the children does not cancel them.
 
         Args:
             name: The step's name, unique within the job.
