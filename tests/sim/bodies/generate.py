@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from tests.sim.bodies.deploys import Deploy, random_deploy
+
 
 class Colour(enum.Enum):
     RED = "red"
@@ -83,26 +85,20 @@ class Node(NamedTuple):
     how: str = ""
 
 
-class Deploy(NamedTuple):
-    """A release that the job meets in the pass `first_pass`. It moves each timeout into its helper function
-    or out of it, and adds a step before the nodes named in `adds_before`.
-    """
-
-    first_pass: int
-    adds_before: frozenset[str]
-
-
 class Body(NamedTuple):
     nodes: tuple[Node, ...]
     is_async: bool
     is_calm: bool
     cancelled_at: float | None = None
     emits: bool = False
-    is_explicit: bool = False
     in_helpers: frozenset[str] = frozenset()
     """The timeouts that are in helper functions."""
     stalls: bool = False
     deploy: Deploy | None = None
+    permits: int = 0
+    """How many branches of each `gather` a semaphore lets run at a time, if there is one."""
+    shares_functions: bool = True
+    """Whether the functions of all steps have the same name."""
 
 
 class _Generator:
@@ -253,25 +249,26 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
         )
     cancelled_at = generator.seconds(8.0) if generator.is_cancelled else None
     emits = has_new_calls and random.random() < 0.5
-    body = Body(nodes, is_async, is_calm, cancelled_at, emits, is_explicit=random.random() < 0.5)
+    body = Body(nodes, is_async, is_calm, cancelled_at, emits)
     return _with_extras(body, extras) if has_new_calls else body
 
 
 def _with_extras(body, random):
-    """A stall moves the ends of rivals, so a calm body has none. In a cancelled job, an added step would
-    raise JobCancelled before the stored steps, so that deploy adds none. The manual says not to add one
-    beside a branch with timeouts that the body has left behind.
+    """A stall moves the ends of rivals, so a calm body has none. Some deploys only add steps to the body's
+    own branch. The manual says not to add one beside a branch with timeouts that the body has left behind.
     """
     timeouts = [node.name for node in nodes_in(body.nodes) if node.kind == "timeout"]
     in_helpers = frozenset(name for name in timeouts if random.random() < 0.5)
     gathers = [node for node in nodes_in(body.nodes) if node.kind == "first_error"]
     leaves_timeouts = any(node.kind == "timeout" for node in nodes_in(gathers))
-    places = [] if body.cancelled_at is not None or leaves_timeouts else _own_nodes(body.nodes)
-    deploy = Deploy(random.randint(2, 5), frozenset(node.name for node in places if random.random() < 0.4))
+    places = [] if leaves_timeouts else _own_nodes(body.nodes)
+    first_pass = random.randint(2, 5)
+    deploy = Deploy(first_pass, {node.name: "step" for node in places if random.random() < 0.4}, {})
     stalls = not body.is_calm and random.random() < 0.4
-    return body._replace(
-        in_helpers=in_helpers, stalls=stalls, deploy=deploy if random.random() < 0.4 else None
-    )
+    if random.random() >= 0.4:
+        deploy = random_deploy(body, random) if random.random() < 0.75 and not leaves_timeouts else None
+        body = body._replace(permits=random.choice([0, 0, 1, 2]), shares_functions=random.random() < 0.3)
+    return body._replace(in_helpers=in_helpers, stalls=stalls, deploy=deploy)
 
 
 def _own_nodes(nodes):
@@ -314,6 +311,12 @@ def forward_steps(body):
     handlers = (node.parts[1] for node in nodes if node.kind in ("saga", "attempt"))
     undoing = {it.name for handler in handlers for it in nodes_in(handler)}
     return {node.name for node in nodes} - undoing
+
+
+def failure_handlers(body):
+    """Return the nodes in the `except` blocks of failures."""
+    attempts = (node for node in nodes_in(body.nodes) if node.kind == "attempt")
+    return {it.name for node in attempts for it in nodes_in(node.parts[1])}
 
 
 def may_drop_cancellation(body):

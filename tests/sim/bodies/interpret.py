@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, nullcontext
 from contextvars import copy_context
 
 from millpond.tasks import JobFailed
+from tests.sim.bodies.deploys import RENAMED
 from tests.sim.bodies.generate import ERRORS, RETRY_SECONDS, TIMEOUT_SECONDS, VALUES, Node
 
 WAIT_SECONDS = 10.0
@@ -58,20 +59,44 @@ class Interpreter:
         self.outside = outside
         self.is_async = is_async
         self.deploy = outside.deploy
+        self.body = outside.body
         self.timeouts = 0
         self.is_cancelled = False
         outside.open_sagas = set()
         outside.emitted.begin_pass()
+        self._declare(self.deploy.places if self.deploy else (), "at the start")
 
     async def run(self, nodes, view):
         for node in nodes:
             self.emit(f"before {node.name}")
-            if self.deploy is not None and node.name in self.deploy.adds_before:
-                await self.call(Node("step", f"added before {node.name}"), view, ("step", "astep"), int)
+            await self._changes_before(node, view)
             self.outside.may_stall()
             await getattr(self, node.kind)(node, view)
             self.emit(f"after {node.name}")
         return view
+
+    def _declare(self, places, where):
+        if self.deploy is not None and self.deploy.declares == where and hasattr(self.job, "patched"):
+            for name in places:
+                for names in self.deploy.declarations(name):
+                    self.job.patched(**names)
+
+    async def _changes_before(self, node, view):
+        """Make the call that only this release has before a node."""
+        self._declare([node.name], "in place")
+        if self.deploy is not None:
+            name, kind = f"added before {node.name}", self.deploy.added.get(node.name)
+        else:
+            name, kind = f"removed before {node.name}", self.outside.removed.get(node.name)
+        if kind == "step":
+            await self.call(Node(kind, name), view, ("step", "astep"), int)
+        elif kind == "sleep":
+            await self.call(Node(kind, name), view, ("sleep", "asleep"), 2.0)
+        elif kind == "child":
+            await self.call(Node(kind, name), view, ("call", "acall"), self.outside.child(1))
+
+    def _name_of(self, node):
+        return node.name + RENAMED * (self.deploy is not None and node.name in self.deploy.renamed)
 
     def emit(self, place):
         if self.outside.is_alive():
@@ -85,7 +110,7 @@ class Interpreter:
         """Make one call of `current()`, given the name of its plain form and that of its twin."""
         job = self.job.using(**options) if options else self.job
         try:
-            result = getattr(job, names[self.is_async])(node.name, *args, **kwargs)
+            result = getattr(job, names[self.is_async])(self._name_of(node), *args, **kwargs)
             result = await result if self.is_async else result
         except Exception as error:  # the body sees it, and it is raised again
             self.is_cancelled |= is_cancellation(error)
@@ -107,6 +132,10 @@ class Interpreter:
         function = self.outside.function_of(
             node, dict(view), outcome or returned, emit, is_after_cancellation=self.is_cancelled
         )
+        if self.deploy is not None and self.deploy.renames_functions and node.name in self.deploy.renamed:
+            function.__qualname__ = self._name_of(node)
+        elif not self.body.shares_functions:
+            function.__qualname__ = node.name
         self.see(view, node.name, await self.call(node, view, ("step", "astep"), function, options=options))
         self.outside.emitted.note_return(node.name)
 
@@ -210,7 +239,7 @@ class Interpreter:
             self.see(view, node.name, "cancelled")
             undoing, cancellation = self.run(node.parts[1], view), error
             if node.how != "after the block":
-                with self.job.undoing() if self.outside.is_explicit else nullcontext():
+                with self.job.undoing():
                     await (asyncio.create_task(undoing) if node.how else undoing)
                 raise
         else:
@@ -226,7 +255,7 @@ class Interpreter:
         await (through_helper(block) if self._is_in_helper(node) else block)
 
     def _is_in_helper(self, node):
-        return (node.name in self.outside.in_helpers) != (self.deploy is not None)
+        return (node.name in self.body.in_helpers) != (self.deploy is not None)
 
     async def _timeout(self, node, view):
         if node.how == "timeout":
@@ -292,7 +321,13 @@ class Interpreter:
         return [self.run(part, dict(view)) for part in node.parts]
 
     async def gather(self, node, view):
-        self._join(node, view, await asyncio.gather(*self._branches(node, view), return_exceptions=True))
+        semaphore = asyncio.Semaphore(self.body.permits) if self.body.permits else nullcontext()
+
+        async def branch(part):
+            async with semaphore:
+                return await self.run(part, dict(view))
+
+        self._join(node, view, await asyncio.gather(*map(branch, node.parts), return_exceptions=True))
 
     async def first_error(self, node, view):
         """The other branches go on after an error."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import warnings
+import re
 from collections import Counter
 from contextlib import closing, contextmanager, nullcontext
 from random import Random
 
 from tests.sim.bodies.emitted import Emitted
-from tests.sim.bodies.generate import body_of, may_drop_cancellation, nodes_in
+from tests.sim.bodies.generate import body_of, failure_handlers, may_drop_cancellation, nodes_in
 from tests.sim.bodies.hidden import private_names_hidden
 from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import Outside, VirtualLoop
@@ -21,27 +21,18 @@ from tests.sim.runner import Report
 RESULT = "a job has the result of one uninterrupted run"
 EFFECTS = "a job has the effects of one uninterrupted run"
 ENDS = "a job ends"
-NEVER_STOPS = "a body that follows the manual never stops"
+NEVER_STOPS = "a body that is unchanged, or has declared its changes, never stops"
 UNDONE = "a job that ends as cancelled has undone the steps of all its branches"
-DOUBTS = {
-    "has raised JobCancelled into an `except` block": "a branch that nobody awaited may have been a refund",
-    "was cancelled while it undid its steps": "they cancelled their own undoing",
-    "was cancelled in a block of `undoing()`": "they cancelled their own undoing",
-    "was cancelled in the `except` block of a failure": "the `except` block of a failure was cut off",
-}
-"""The manual says that a cancelled job fails for these reasons."""
-DROPPED = "had dropped the JobCancelled of another branch"
-"""So it does if its body drops that exception, and then undoes nothing."""
+REFUSED = re.compile(r"so its step '[^']*?(\w+ \d+)[^']*' did not run")
 
 
 @contextmanager
 def _surroundings(body, seed):
     logging.disable(logging.CRITICAL)
     try:
-        with closing(VirtualLoop()) as loop, warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".* a timer has fired")  # some bodies poll
+        with closing(VirtualLoop()) as loop:
             loop.set_exception_handler(lambda *_: None)  # bodies leave branches behind
-            yield Outside(loop, Random(seed), Emitted(seed, emits=body.emits))
+            yield Outside(body, loop, Random(seed), Emitted(seed, emits=body.emits))
     finally:
         logging.disable(logging.NOTSET)
 
@@ -72,27 +63,38 @@ def _difference(expected, found):
     return expected, found
 
 
+def _rightful_doubt(body, message):
+    """Return why the manual says that this cancelled job fails, if it does."""
+    if "was cancelled in a block of `undoing()`" in message:
+        return "they cancelled their own undoing"
+    if refused := REFUSED.search(message):
+        if refused[1] in failure_handlers(body):
+            return "the `except` block of a failure was cut off"
+        if may_drop_cancellation(body):
+            return "they dropped a cancellation"
+    return None
+
+
 def _judge(body, seed, faults, expected, counts):
     with _surroundings(body, seed) as outside:
         outside.stalls = Random(f"stalls {seed}") if body.stalls else None
         world = World(body, outside, faults)
         info = outside.loop.run_until_complete(world.play())
     counts.update({"passes": world.passes, "crashes": world.crashes, "deploys": int(bool(outside.deploy))})
+    counts["stops for undeclared changes"] += world.stops
     if outside.breaches:
         return outside.breaches[0]
     if not info.is_final:
         return ENDS, info.why
     if body.cancelled_at is not None:
         counts[f"{info.state} after a cancellation"] += 1
-    if info.state == "cancelled" and outside.open_sagas:
+    if info.state == "cancelled" and outside.open_sagas and (outside.effects or world.has_had_child):
         return UNDONE, outside.open_sagas
     errors = info.errors
     if body.cancelled_at is not None:  # the failure of a step in any branch then fails the attempt
         errors = [it for it in errors if it.type.startswith("Invalid")]
-    if errors and (doubt := next((why for text, why in DOUBTS.items() if text in errors[0].message), None)):
+    if errors and (doubt := _rightful_doubt(body, errors[0].message)):
         counts[f"jobs that stopped, since {doubt}"] += 1
-    elif errors and DROPPED in errors[0].message and may_drop_cancellation(body):
-        counts["jobs that stopped, since they dropped a cancellation"] += 1
     elif errors:
         counts["jobs that stopped"] += 1
         return NEVER_STOPS, errors[0].message, errors[0].traceback[-600:]
@@ -118,8 +120,6 @@ def _judge_output(world, info, expected, counts):
 
 def report_of(seed, *, is_calm=True, has_new_calls=True, hides_private=False):
     body, counts, expected = body_of(seed, is_calm=is_calm, has_new_calls=has_new_calls), Counter(), None
-    if hides_private:  # `graceful_cancel=True` needs those names
-        body = body._replace(is_explicit=True)
     counts["coroutines" if body.is_async else "plain functions"] += 1
     if is_calm:
         result, outside = _as_plain_python(body, seed)

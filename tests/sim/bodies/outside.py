@@ -62,6 +62,7 @@ class Differs(Exception):
 
 SAME = "a body sees the same in every pass, once a function has run because of it"
 ONCE = "a function does not run again once the body has gone on from its outcome"
+ONE_NAME = "no stored step's effect happens under two names"
 NO_FURTHER = "once a call has raised JobCancelled, further calls only undo steps"
 
 
@@ -72,7 +73,8 @@ class Dead(BaseException):
 class Outside:
     """The surroundings of one run of a body."""
 
-    def __init__(self, loop, random, emitted):
+    def __init__(self, body, loop, random, emitted):
+        self.body = body
         self.loop = loop
         self.emitted = emitted
         self.random = random
@@ -86,8 +88,10 @@ class Outside:
         """Whether the calling pass has not crashed."""
         self.answers = []
         self.child = None
-        self.is_explicit = False
-        self.in_helpers = frozenset()
+        self.removed = {}
+        """The calls that the job's first release makes, and its deploy removes."""
+        self.is_stored_under_other_name = lambda _name: False
+        """For the function that is running."""
         self.deploy = None
         """The deploy that the latest pass has met, if any."""
         self.stalls = None
@@ -137,6 +141,8 @@ class Outside:
         """Returns for how long the function has yet to run. A negative length begins anew at each start."""
         if not self.is_alive():
             return 0
+        if self.is_stored_under_other_name(node.name):
+            self.breaches.append((ONE_NAME, node.name))
         if node.name in self._relied_on:
             self.breaches.append((ONCE, node.name))
         for name, seen in view.items():

@@ -15,9 +15,10 @@ from millpond.errors import InvalidRequest
 from millpond.tasks import App, current
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
+from tests.sim.bodies.deploys import RENAMED
 from tests.sim.bodies.generate import forward_steps, nodes_in
 from tests.sim.bodies.interpret import Interpreter, at_once, is_cancellation, seen_of
-from tests.sim.bodies.outside import Dead
+from tests.sim.bodies.outside import ONE_NAME, Dead
 from tests.sim.bodies.plain import result_of_child
 
 EPOCH_MS = 1_800_000_000_000
@@ -55,6 +56,10 @@ class World:
         self.body, self.outside, self.faults = body, outside, faults
         self.loop, self.random = outside.loop, outside.random
         self.passes = self.crashes = 0
+        self.deploy = body.deploy
+        self.has_had_child = False
+        self.stops = 0
+        """How often a pass has stopped for changes that were not declared."""
         self.items = []
         """What a reader gets of the job's output."""
         self._own = self._worker = None
@@ -64,13 +69,14 @@ class World:
         apps.discard(self.app)
         self._task = self._declare()
         outside.forward_steps = forward_steps(body)
-        outside.is_explicit = body.is_explicit
-        outside.in_helpers = body.in_helpers
+        outside.removed = body.deploy.removed if body.deploy else {}
+        outside.is_stored_under_other_name = self._is_stored_under_other_name
         outside.is_alive = lambda: (it := _pass.get()) is None or not it.is_dead
 
     def _declare(self):
         @self.app.task(name="child", retries=0)
         def child(number: int, seconds: float = 0) -> str:
+            self.has_had_child = True
             if seconds:
                 current().sleep("work", seconds)
             return result_of_child(number)
@@ -91,9 +97,34 @@ class World:
 
         self.outside.child = child.later
         options = {"name": "body", "retries": [0] * 3, "time_limit": None}
-        if self.body.cancelled_at is not None:
-            options["graceful_cancel"] = "explicit" if self.body.is_explicit else True
+        if self.body.cancelled_at is not None:  # earlier releases need the option
+            options["graceful_cancel"] = "explicit"
         return self.app.task(**options)(coroutine if self.body.is_async else plain)
+
+    # --- deploys ----------------------------------------------------------------------------------------
+
+    def _is_stored_under_other_name(self, name):
+        if self.outside.deploy is None or name not in self.deploy.renamed:
+            return False
+        job = current()
+        return name in job.stepper.rules.history.steps and job.step_id != job.stepper.rules.step_id(name)
+
+    def _check_names(self, job):
+        """No wait or child may begin under its new name if it has under the old one."""
+        if self.outside.deploy is None or job.stepper is None:
+            return
+        steps = job.stepper.rules.history.steps
+        for name in self.deploy.renamed & steps.keys():
+            if (new := steps.get(name + RENAMED)) is not None and new.state in ("waiting", "done"):
+                self.outside.breaches.append((ONE_NAME, name))
+
+    def _after_stop(self, outcome):
+        """Deploy the missing declarations. If none are missing, the job fails without waiting for an hour."""
+        if self.outside.deploy is None or self.deploy.declares != "once stopped":
+            return outcome._replace(kind="fail")
+        self.stops += 1
+        self.deploy = self.deploy._replace(declares="at the start")
+        return AttemptOutcome("snooze")
 
     # --- crashes ----------------------------------------------------------------------------------------
 
@@ -164,8 +195,8 @@ class World:
             if task is not self._task:
                 return await run(task, job, given)
             self.passes += 1
-            if self.body.deploy is not None and self.passes >= self.body.deploy.first_pass:
-                self.outside.deploy = self.body.deploy
+            if self.deploy is not None and self.passes >= self.deploy.first_pass:
+                self.outside.deploy = self.deploy
             self._own = own = _Pass()
             if self.faults == "any":
                 self._plan_fault(own, job)
@@ -181,7 +212,10 @@ class World:
             while self._tasks_of_pass():
                 await asyncio.sleep(0)
             self._own = None
-            return AttemptOutcome("snooze") if has_crashed else outcome
+            self._check_names(job)
+            if has_crashed:
+                return AttemptOutcome("snooze")
+            return self._after_stop(outcome) if outcome.kind == "unfit" else outcome
 
         return {"call": crashing_call, "acall": crashing_acall, "_run": crashing_run}
 
@@ -219,6 +253,8 @@ class World:
         with suppress(InvalidRequest):  # it has come too late
             if node.kind == "signal":
                 job.signal(node.name, node.name)
+                if self.deploy is not None and node.name in self.deploy.renamed:
+                    job.signal(node.name + RENAMED, node.name)
             else:
                 job.send_message(node.name, node.name, idempotency_key="once")
 
