@@ -70,4 +70,4 @@ def _places(nodes, *, may_wait):
     for node in nodes:
         yield node, may_wait
         for part in node.parts:
-            yield from _places(part, may_wait=may_wait and node.kind != "timeout")
+            yield from _places(part, may_wait=may_wait and node.kind not in RIVALRIES)

@@ -32,6 +32,8 @@ class Emitted:
         self._returned = set()
         """The steps whose results the latest pass has got."""
         self._predecessors = {}
+        self._cut_off = set()
+        """The steps whose latest try a crash has cut off. A replay may cancel one before it begins again."""
 
     def _is_chosen(self, place):
         return self.emits and zlib.crc32(f"{place} {self._seed}".encode()) % 5 < 2
@@ -60,6 +62,7 @@ class Emitted:
                 return
             item = f"{step} {moment}"
             job.emit(item)
+            self._cut_off.discard(step)
             earlier = [] if moment == "begins" else self._of_steps[step]
             self._predecessors[item] = earlier[-1] if earlier else before
             self._of_steps[step] = [*earlier, item]
@@ -70,6 +73,10 @@ class Emitted:
         if self._is_chosen(step):
             self._returned.add(step)
             _latest.set(f"{step} ends")
+
+    def note_crash(self, stored):
+        """`stored` has the names of the steps that the job has."""
+        self._cut_off |= self._of_steps.keys() - stored
 
     def all_items(self):
         return Counter(self._of_body + [item for items in self._of_steps.values() for item in items])
@@ -87,7 +94,8 @@ class Emitted:
         for at, value in enumerate(values):
             if self._predecessors.get(value) in values[at + 1 :]:
                 return IN_ORDER, value, self._predecessors[value]
-        if expected is not None and counts != expected:
+        withdrawn = Counter(item for step in self._cut_off for item in self._of_steps[step])
+        if expected is not None and counts != expected - withdrawn:
             return OUTPUT, counts - expected, expected - counts
         if len(values) < len(items) and not may_have_marks:
             return NO_MARK, [item.value for item in items]

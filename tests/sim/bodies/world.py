@@ -213,6 +213,9 @@ class World:
                 await asyncio.sleep(0)
             self._own = None
             self._check_names(job)
+            if has_crashed and self.body.emits and job.stepper is not None and job.stepper.rules.is_loaded:
+                stored = job.stepper.rules.history.steps
+                self.outside.emitted.note_crash({name.removesuffix(RENAMED) for name in stored})
             if has_crashed:
                 return AttemptOutcome("snooze")
             return self._after_stop(outcome) if outcome.kind == "unfit" else outcome

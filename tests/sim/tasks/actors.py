@@ -118,18 +118,22 @@ class Caller(Program):
     async def enqueue(self):
         task = self.random.choice(["plain", "unique", "unique", "limited", "limited", "once", "once"])
         options = self.random.choice([{}, {}, {}, {"delay": 3}, {"debounce": 2}, {"id": task}, {"ttl": 5}])
-        job = await self.jobs.enqueue(self.call(task, **options), is_named="id" in options)
+        keeps = {"keeps_existing": True} if "id" in options and not self.is_earlier else {}
+        job = await self.jobs.enqueue(self.call(task, **options), is_named="id" in options, **keeps)
         self.judge.told.append(job.id)
 
     async def share_id(self):
         """Two tasks use the same ids, and one of them has another name in each release."""
         call = self.call(self.random.choice(["plain", "limited"]), id=f"order-{self.random.randrange(3)}")
+        keeps = self.random.random() < 0.5
         try:
-            await self.jobs.enqueue(call, is_named=True, is_stored=self.random.random() < 0.5)
+            await self.jobs.enqueue(
+                call, is_named=True, is_stored=self.random.random() < 0.5, keeps_existing=keeps
+            )
         except InvalidRequest:
-            self.judge.check_id(call, is_rejected=True)
+            self.judge.check_id(call, is_rejected=True, keeps_existing=keeps)
         else:
-            self.judge.check_id(call, is_rejected=False)
+            self.judge.check_id(call, is_rejected=False, keeps_existing=keeps)
             self.judge.told.append(call.id)
 
     async def store(self):
@@ -139,7 +143,7 @@ class Caller(Program):
 
         async def send(jobs):
             try:
-                found = await jobs.enqueue_many([call], is_stored=True, named=named)
+                found = await jobs.enqueue_many([call], is_stored=True, named=named, kept=named)
             except InvalidRequest as error:
                 is_conflict = "belongs to a job" in error.reason and f"task {call.task}," not in error.reason
                 require(is_conflict, IDS, error.reason)
@@ -216,6 +220,8 @@ class Caller(Program):
             + [it for ids, _ in self.judge.batches.values() for it in ids or ()][-3:]
         ):
             job, what = self.random.choice(known), self.random.choice(["look", "cancel", "retry", "redrive"])
+            if what == "cancel":
+                self.judge.ever_cancelled.add(job)
             if what in ("retry", "redrive"):
                 self.judge.retried.add(job)
             if what == "redrive":

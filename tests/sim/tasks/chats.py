@@ -1,6 +1,7 @@
 """Chats that end when they are idle, while people send them messages (`on_unread="run_again"`, rule J14).
 
 The faults are those of `steps`. A person enqueues the chat and sends, and begins again if that is too late.
+In some runs, the chats do not run again, and their unread messages are kept as failed jobs (rule J19).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from msgspec import json
 
 from millpond.errors import InvalidRequest
 from millpond.tasks._rules.attempts import AttemptOutcome
+from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
 from tests.sim.runner import Report
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
@@ -19,7 +21,9 @@ from tests.sim.tasks.steps import CALM_MS, FAULTS_MS
 from tests.sim.tasks.world import Sleep, World
 
 READ = "each message that was acknowledged is taken by a run"
+KEPT = "each message that a done job has not read is kept"
 IDLE_MS = 2000
+FAILED = ("failing", "failed")
 
 
 class Run(steps.Run):
@@ -27,6 +31,7 @@ class Run(steps.Run):
         super().__init__(world)
         self.legacy_until_ms, self.has_legacy = 0, False
         self.sent, self.heard = set(), set()
+        self.runs_again = self.random.random() < 0.5
 
     async def job_body(self, rules, with_retries, lease, _job):
         for turn in count():
@@ -41,7 +46,7 @@ class Run(steps.Run):
                 break
             self.heard.add(json.decode(entry.value))
         await Sleep(self.random.choice([10, 1500]))  # the last step
-        return AttemptOutcome("done", b"1", runs_again=rules.has_taken_message)
+        return AttemptOutcome("done", b"1", runs_again=self.runs_again and rules.has_taken_message)
 
     async def person(self, key):
         async def say(jobs, text):
@@ -66,7 +71,11 @@ class Run(steps.Run):
         world.fault_rate = 0
         world.run(CALM_MS)
         world.counts["messages to chats"] += len(self.sent)
-        require(len(self.sent) == 20 and self.sent <= self.heard, READ, self.sent - self.heard)
+        leftovers = [it for it in self.statuses.values() if it.call.task == UNREAD_MESSAGE]
+        kept = {json.decode(it.call.arguments)["value"] for it in leftovers if it.phase in FAILED}
+        world.counts["kept messages"] += len(kept)
+        lost = self.sent - self.heard - (set() if self.runs_again else kept)
+        require(len(self.sent) == 20 and not lost, READ if self.runs_again else KEPT, lost)
 
 
 def report_of(seed, trace=None):

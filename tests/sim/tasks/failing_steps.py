@@ -139,7 +139,8 @@ class Run(steps.Run):
                     continue
                 raise Broken(ENDS, job, status)
             for value in () if history.generation else (b"1", b"2"):
-                if self.verdicts[job, "approved", value] and bytes(status.result) != value:
+                is_lost = bytes(status.result) != value and not self.is_replaced(status, value)
+                if self.verdicts[job, "approved", value] and is_lost:
                     raise Broken(SIGNALS, job)
         children = sum(it.call.task == "child" for it in self.statuses.values())
         if children > 2 * sum(1 + it.generation for it in self.histories.values() if it.chunks):

@@ -26,6 +26,7 @@ UNIQUE = "uniqueness holds"
 THEN = "then is enqueued once"
 RUNS = "no planned run is missed"
 REMOVED = "a removed schedule stops"
+REUSED = "an id that is reused with other arguments is rejected"
 IDS = "an id is rejected exactly if it belongs to another task"
 EDITS = "the last edit runs last"
 TYPES = "callers may send the types of a release that has just declared"
@@ -57,6 +58,7 @@ def storing_outcome(lease):
 
 class Judge:
     def __init__(self, world):
+        self.ever_cancelled = set()
         self._world, world.watch = world, self._written
         self.statuses = {}
         self.told, self.records, self.batches = [], [], {}
@@ -184,11 +186,15 @@ class Judge:
                 is_excused = self._unfenced & {call.message_key, other.message_key}
                 require(other.task != call.task or is_excused, UNIQUE, call.id, "runs beside", other.id)
 
-    def check_id(self, call, *, is_rejected):
+    def check_id(self, call, *, is_rejected, keeps_existing):
         """For an id that several tasks use, and whose job is never replaced."""
         existing = self.statuses[call.id].call
         is_same = existing.task == call.task or {existing.task, call.task} == {"limited", "renamed"}
-        if is_same or not self.has_had_earlier:  # legacy SDKs drop the aliases
+        if is_same and not keeps_existing:
+            may_be_cancelled = call.id in self.ever_cancelled
+            is_other_work = existing.arguments != call.arguments
+            require(is_rejected == is_other_work or (is_rejected and may_be_cancelled), REUSED, call.id)
+        elif is_same or not self.has_had_earlier:  # legacy SDKs drop the aliases
             require(is_rejected != is_same, IDS, call.id, existing.task, call.task)
         self._world.counts["rejected ids"] += is_rejected
 

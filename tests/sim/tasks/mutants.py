@@ -23,6 +23,7 @@ from millpond._jobs.owner.steps import Steps
 from millpond.tasks import Task
 from millpond.tasks._rules import children, schedules, schemas, ticks
 from millpond.tasks._rules import output_reading as reading
+from millpond.tasks._rules.attempts import Attempts
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.wire.job_index import JobIndex
@@ -64,6 +65,9 @@ MUTANTS = {
     "an id returns the job of another task": Mutant(
         judge.IDS, starting._enqueue, "raise id_conflict(status.call, call)", "return Accepted(call.id)"
     ),
+    "an id stands for other arguments": Mutant(
+        judge.REUSED, identity.mismatch_of, 'return "has other arguments"', 'return ""'
+    ),
     "a rollback loses the ids of a renamed task": Mutant(
         judge.IDS, identity.is_of_other_task, "existing.aliases", "()"
     ),
@@ -103,6 +107,9 @@ STEP_MUTANTS = {
     "a second signal counts": Mutant(
         steps.SIGNALS, running.signal, "known.digest == digest_of(value)", "True"
     ),
+    "an accepted signal is replaced": Mutant(
+        steps.ACCEPTED, running.signal, "not known.is_replaceable or ", ""
+    ),
     "an owner refuses every legacy write": Mutant(
         judge.STORED, legacy_writes._is_about_legacy_message, "return written.has_message", "return False"
     ),
@@ -133,6 +140,10 @@ FAILING_STEP_MUTANTS = {
 }
 CHAT_MUTANTS = {
     "a chat ends with an unread message": Mutant(chats.READ, running.finish, "if unread and", "if False and"),
+    "a worker that dies loses unread messages": Mutant(
+        chats.KEPT, running.begin, "return _with_unread(change, status)", "return described(status)"
+    ),
+    "unread messages are dropped": Mutant(chats.KEPT, Attempts.finish, " and not answer.unread", ""),
 }
 
 WORKFLOW_MUTANTS = {
@@ -147,6 +158,9 @@ WORKFLOW_MUTANTS = {
     ),
     "a graceful cancellation ends a job at once": Mutant(
         workflows.UNDONE, finalizing._undoes_steps, "if status.is_cancel_requested:", "if True:"
+    ),
+    "a cancellation during the first step ends a job at once": Mutant(
+        workflows.UNDONE, running.store, "elif command.announces_steps:", "elif False:"
     ),
     "a deploy leaves out the jobs that wait": Mutant(
         workflows.UNDONE, finalizing._has_become_graceful, "status.has_steps and has_had_pass", "False"

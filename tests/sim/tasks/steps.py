@@ -6,6 +6,7 @@ workers and callers begin with the legacy millpond, and are upgraded one by one.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import closing, suppress
 from functools import cache, partial
 
@@ -21,7 +22,7 @@ from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Overtaken, Pass
 from millpond.tasks.app import apps
 from tests.sim.runner import Report
-from tests.sim.tasks.judge import Broken, storing_outcome
+from tests.sim.tasks.judge import Broken, require, storing_outcome
 from tests.sim.tasks.programs import LEVEL_11, rules_of
 from tests.sim.tasks.world import Lease, Process, Sleep, World
 
@@ -30,9 +31,10 @@ CALM_MS = 300_000
 HEARD_MS = 1000
 ENDS = "all jobs end"
 ONCE = "no stored step runs again"
-SIGNALS = "a signal counts if, and only if, its sender is told so"
+SIGNALS = "a signal counts, until a later one replaces it, if and only if its sender is told so"
+ACCEPTED = "no signal replaces one that a wait has accepted"
 FIRST_OR_SECOND = "the wait has got this signal or an earlier one"
-DEADLINE = "no signal counts after its deadline"
+DEADLINE = "no first signal counts after its deadline"
 OVERLAP = "passes overlap only after a lost lease"
 CHILDREN = "no child is doubled"
 RELEASES = (
@@ -49,7 +51,7 @@ def the_app(*, is_graceful=True):
     def body(key: int = 0) -> None: ...
 
     unique = {"unique": "{key}"}
-    graceful = unique | {"graceful_cancel": is_graceful}
+    graceful = unique | {"graceful_cancel": is_graceful and "explicit"}
     tasks = {"plain": {}, "unique": unique, "child": {}, "graceful": graceful}
     for name, options in tasks.items():
         app.task(name=name, retries=[1] * 50, **options)(body)
@@ -67,6 +69,8 @@ class Run:
         self.app = the_app()
         self.workers, self.jobs, self.statuses = [], [], {}
         self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
+        self.signals_of = defaultdict(list)
+        """For each run: the values of the signal "approved", in the order in which they were stored."""
         self.histories = {}
         """What the owner has stored, by run."""
         self.legacy_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
@@ -120,19 +124,20 @@ class Run:
         ) is None:
             return
         for chunk in owner_steps.Steps.of(change, status).page(status, history.chunks).slots:
-            self._check_deadlines(history, entries := json.decode(chunk, type=list[Entry]))
+            self._check_signals(history, entries := json.decode(chunk, type=list[Entry]))
             history.apply_chunks([chunk])
+            sent = (it for it in entries if (it.name, it.state) == ("approved", "sent"))
+            self.signals_of[history.run] += [bytes(it.value) for it in sent]
             self.stored |= {(history.run, it.name) for it in entries if it.state == "done"}
 
-    def _check_deadlines(self, history, entries):
+    def _check_signals(self, history, entries):
         for entry in entries if not self.has_legacy else ():
             wait = history.steps.get(entry.name)
-            if (
-                entry.state == "sent"
-                and wait is not None
-                and (wait.until_ms or entry.at_ms + 1) <= entry.at_ms
-            ):
-                raise Broken(DEADLINE, entry.name)
+            if entry.state == "sent" and entry.name in history.signals:
+                self.world.counts["replaced signals"] += 1
+                require(wait is None or wait.state != "done", ACCEPTED, entry.name)
+            elif entry.state == "sent" and wait is not None:
+                require(wait.until_ms is None or entry.at_ms < wait.until_ms, DEADLINE, entry.name)
 
     # --- workers ----------------------------------------------------------------------------------------
 
@@ -267,7 +272,11 @@ class Run:
         if not port.is_legacy:
             if outcome.state == "timed_out":
                 outcome = await with_retries(rules.time_out, outcome)
-            if outcome.state != "timed_out":
+            if outcome.state == "timed_out":
+                return
+            if kind == "signal":
+                await with_retries(rules.accept, outcome)
+            else:
                 rules.add(outcome)
 
     # --- callers ----------------------------------------------------------------------------------------
@@ -313,6 +322,11 @@ class Run:
             for _ in range(100):
                 await Sleep(0 if answered else 100)
 
+    def is_replaced(self, status, value):
+        """Whether the job's result is a signal that the owner has stored after this one."""
+        sent = self.signals_of[run_of(status.call)]
+        return value in sent and value != sent[-1] == bytes(status.result)
+
     def play(self):
         world = self.world
         world.start(self.hand_out())
@@ -325,9 +339,11 @@ class Run:
             status = self.statuses.get(job)
             if status is None or status.phase != "done":
                 raise Broken(ENDS, job, status)
+            result = bytes(status.result)
             for value in (b"1", b"2"):
-                verdict, result = self.verdicts[job, "approved", value], bytes(status.result)
-                is_right = result != b"null" if verdict == FIRST_OR_SECOND else verdict == (result == value)
+                verdict = self.verdicts[job, "approved", value]
+                is_right = verdict == (result == value) or self.is_replaced(status, value)
+                is_right = result != b"null" if verdict == FIRST_OR_SECOND else is_right
                 if not is_right:
                     raise Broken(SIGNALS, job)
         parents, children = (

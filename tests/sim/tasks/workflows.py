@@ -1,8 +1,8 @@
 """Jobs that read a channel through several runs, while people cancel them and retry their children.
 
 The faults are those of `steps`. Each run charges, takes up to two messages, calls two children that may fail,
-and continues as a new run with the messages so far (rules J6 and J12 to J14). In some runs, the task gets
-`graceful_cancel` only by a deploy.
+and continues as a new run with the messages so far (rules J6 and J12 to J14). In some runs, the task has
+`graceful_cancel=False` until a deploy.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ class Run(steps.Run):
         super().__init__(world)
         self.legacy_until_ms, self.has_legacy = 0, False
         self.retries_end_ms = Counter()
+        self.begun = set()
+        """The jobs whose first function has begun, even if it has stored nothing."""
         self.cancelled, self.done_children = set(), set()
         self.is_declared = self.random.random() < 0.6
         self.app = steps.the_app(is_graceful=self.is_declared)
@@ -79,7 +81,14 @@ class Run(steps.Run):
                 raise Cancelled
             return entry
 
-        async def compute(_jobs, name):
+        async def compute(jobs, name):
+            rules.runs_function = True
+            if rules.must_announce_steps:
+                await rules.refresh(jobs)
+            if rules.is_undoing and name != "refund":
+                return None
+            if not self.has_deploy:
+                self.begun.add(job.id)
             await Sleep(self.random.choice([10, 3000]))
             return Entry(name, "done", port.now_ms(), value=Raw(b"1"))
 
@@ -144,7 +153,7 @@ class Run(steps.Run):
             await self.insist(send, number)
 
     async def deploy(self):
-        """Replace all workers by ones with `graceful_cancel`, and cancel a job that may be waiting."""
+        """Replace all workers by ones that undo steps, and cancel a job that may be waiting."""
 
         async def declare(jobs):
             await ask_all(jobs.port, [Declare(job, ("graceful",)) for job in self.jobs])
@@ -203,7 +212,7 @@ class Run(steps.Run):
             require(heard == [*range(len(heard))], MESSAGES, job, heard)
             may_lack_result = job in self.cancelled or self._has_lost_its_key(job)
             require(status.phase == "done" or (may_lack_result and status.is_final), ENDS, job, status)
-            has_charged = "charge" in history.steps or history.generation > 0
+            has_charged = "charge" in history.steps or history.generation > 0 or job in self.begun
             if status.phase == "cancelled" and has_charged and job not in self.uncovered:
                 require("refund" in history.steps, UNDONE, job)
         old_ms = self.world.clock.now_ms - 60_000
