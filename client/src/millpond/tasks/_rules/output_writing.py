@@ -14,7 +14,7 @@ earlier passes have left:
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import Raw
@@ -101,8 +101,12 @@ class OutputWriter:
         """Whether there are items outside steps since the latest call of the body's own branch."""
         self._needs_calls = False
         """Whether there are such items since the call before that one. No stored call may follow them yet."""
-        self._passed: set[str | None] = set()
-        """The `after` of the stretches that the body's own branch has gone through in earlier passes."""
+        self._passed: dict[str | None, str] = {}
+        """The stretches that the body's own branch has gone through in earlier passes: the `after` of each,
+        and the call that has ended it.
+        """
+        self.is_removed: Callable[[str], bool] = lambda _: False
+        """Whether the body has declared that it no longer makes a call."""
         self._passed_values = Counter[bytes]()
         """The items of those stretches that this pass has not emitted yet."""
         self._repeats = Counter[tuple[bool, bytes]]()
@@ -158,7 +162,9 @@ class OutputWriter:
                     parts.pop(number, None)
 
         finished_up_to = max((latest for _, latest in calls), default=0)
-        left_behind = {call.after: latest for call, latest in calls if call.after is not None}
+        left_behind: dict[str | None, tuple[str, int]] = {
+            call.after: (call.call, latest) for call, latest in calls if call.after is not None
+        }
         for number, part in parts.items():
             note = part.note
             if note.step:
@@ -166,9 +172,9 @@ class OutputWriter:
                 part.is_finished = entry is not None and (entry.is_outcome or entry.state == "held")
                 continue
             part.is_finished = number <= finished_up_to
-            is_left_behind = note.after is not None and number <= left_behind.get(note.after, 0)
-            if is_left_behind and note.run == self._run:
-                self._passed.add(note.after)
+            call, latest = left_behind.get(note.after, ("", 0))
+            if number <= latest and note.run == self._run:
+                self._passed[note.after] = call
         return parts
 
     # --- this pass --------------------------------------------------------------------------------------
@@ -204,10 +210,10 @@ class OutputWriter:
 
         The body's own branch runs in a fixed order, so its place tells. The order of other branches can
         differ from pass to pass, so there the value has to tell. So it has behind a step that a deploy has
-        added, which is a new place.
+        added, which is a new place, and before a removed one, where the place goes on.
         """
         is_of_body = item.after is not None
-        is_passed = item.after in self._passed
+        is_passed = item.after in self._passed and not self.is_removed(self._passed[item.after])
         has_passed_value = is_of_body and self._passed_values[item.value] > 0
         if self._repeats[is_of_body, item.value] > 0 and not (is_passed and has_passed_value):
             self._repeats[is_of_body, item.value] -= 1

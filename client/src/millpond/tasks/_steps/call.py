@@ -257,6 +257,7 @@ class StepCall:
             if check is not None:
                 check()
             try:
+                await self._pass_removed_calls()
                 await branch.repeat_timeouts(self.name)
                 outcome = None
                 if known is not None and _is_repeated(known):
@@ -272,6 +273,13 @@ class StepCall:
                 self._rules.waits.pop(self.name, None)
 
     # --- outcomes of earlier passes ---------------------------------------------------------------------
+
+    async def _pass_removed_calls(self) -> None:
+        """Let no outcome wait for the turn of a removed call, and repeat the timeouts beside it."""
+        for name in self.stepper.path.take_removed():
+            if (entry := self._rules.history.steps.get(name)) is not None:
+                self.stepper.order.skip(entry.turn)
+            await self.branch.repeat_timeouts(name)
 
     async def _repeat(self, known: Entry) -> Outcome:
         """Give the body a stored outcome again, in its turn."""
@@ -349,8 +357,12 @@ class StepCall:
             self._started_ms = waiting.started_ms
         try:
             branch.raise_cancellation()
-            await branch.settle_timeouts(self.name)
-            if self.name not in self._rules.history.steps and not stepper.path.is_added(self.name):
+            is_added = stepper.path.is_added(self.name)
+            if is_added and self.kind == "step" and stepper.skipped(stepper.path.position(branch.item)):
+                stepper.path.insertions.add(self.name)
+            else:
+                await branch.settle_timeouts(self.name)
+            if self.name not in self._rules.history.steps and not is_added:
                 await self._keep_to_path()
             if stepper.failures.has_open:
                 await branch.let_failures_spread()
@@ -361,6 +373,8 @@ class StepCall:
             if branch.is_cancellation(error):
                 await self._note_cancellation()
             raise
+        finally:
+            stepper.path.insertions.discard(self.name)
 
     async def _keep_to_path(self) -> None:
         """Before a new step: wait for the stored calls that are ahead, or leave the job to another release.
@@ -399,6 +413,8 @@ class StepCall:
             if others == "at locks" and stepper.skipped(self._latest_turn) is None:
                 return
             quiet_s += CATCH_UP_POLL_SECONDS
+            if others != "busy" and any(map(stepper.path.is_added, list(self._rules.waits))):
+                stepper.suspend()  # the stored calls may come after that wait
             if others == "idle" or quiet_s > patience_s:
                 self._leave_path(skipped, position)
 
@@ -407,9 +423,14 @@ class StepCall:
         self.stepper.end(Stop("unfit", InvalidArguments(task=self.stepper.call.task, reason=reason)))
 
     def _stamped(self, entry: Entry, turn: int = 0) -> Entry:
-        """Give a new outcome its place in the order: this `turn`, or else the next one."""
+        """Give a new outcome its place in the order: this `turn`, or else the next one. The result of an
+        insertion gets none, so that it comes before the stored outcomes in each pass.
+        """
         self.stepper.has_news = True
-        self._turn = turn or self.stepper.order.claim_next()
+        insertions = self.stepper.path.insertions
+        if not (self.name in insertions and entry.state == "done"):
+            insertions.discard(self.name)
+            self._turn = turn or self.stepper.order.claim_next()
         overlaps = self._overlaps
         return replace(
             entry,
@@ -567,6 +588,7 @@ class StepCall:
         """
         while True:
             if waiting is not None:
+                self.stepper.path.insertions.discard(self.name)
                 await self._until_over(partial(self._rules.wait_until_due, wanted=waiting))
             await self._prepare()
             if self._must_raise_job_cancelled:
@@ -636,7 +658,7 @@ class StepCall:
         stepper = self.stepper
         rules = self._rules
         branch = self.branch
-        if stepper.must_give_way:
+        if stepper.must_give_way and self.name not in stepper.path.insertions:  # all others wait for it
             await branch.give_way()
         if rules.has_unstored_choice or rules.must_announce_steps:
             await branch.ask(rules.refresh)

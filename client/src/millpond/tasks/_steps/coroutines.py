@@ -188,7 +188,8 @@ class TaskBranch:
             return await self._run_coroutine(function.run, function, step)
         async with self._on_loop.threads:
             self._stepper.check()
-            if self._stepper.must_give_way:  # that may have changed during the wait for a thread
+            # That may have changed during the wait for a thread.
+            if self._stepper.must_give_way and step.name not in self._stepper.path.insertions:
                 await self.give_way()
             threads = self._stepper.environment.threads
             ran = await self._to_its_end(

@@ -49,6 +49,10 @@ class Path:
         """The turn of the outcome that any branch has got last."""
         self.held_calls = 0
         """How many new calls wait for stored ones."""
+        self.insertions: set[str] = set()
+        """The added functions that are running in front of stored calls. The replay stands still for them."""
+        self._taken: set[str] = set()
+        self._has_new_removal = False
 
     # --- declared changes -------------------------------------------------------------------------------
 
@@ -58,6 +62,8 @@ class Path:
             self._former[new].add(old)
         else:
             self._removed.add(old)
+            self._has_new_removal = True
+            self._rules.output.is_removed = self._is_removed
         if (new or old).endswith("*"):
             self._patterns.add(new or old)
 
@@ -71,13 +77,27 @@ class Path:
 
     def stored_name(self, name: str) -> str:
         """Return the name under which this job has a step that may have been renamed."""
-        steps = self._rules.history.steps
-        if not (self._former and isinstance(name, str)) or name in steps:
+        history = self._rules.history
+        if not (self._former and isinstance(name, str)) or name in history.steps:
             return name
-        return next((old for old in self._former_names(name) if old in steps), name)
+        stored = history.steps, history.expiries, history.signals
+        return next((old for old in self._former_names(name) if any(old in it for it in stored)), name)
 
     def is_added(self, name: str) -> bool:
         return bool(self._former) and "" in self._former_names(name)
+
+    def _is_removed(self, name: str) -> bool:
+        return not self._removed.isdisjoint(self._declared_as(name))
+
+    def take_removed(self) -> list[str]:
+        """Return the stored calls that are declared as removed, each only once."""
+        if not self._has_new_removal:
+            return []
+        self._has_new_removal = False
+        history = self._rules.history
+        names = sorted(filter(self._is_removed, {*history.steps, *history.expiries} - self._taken))
+        self._taken.update(names)
+        return names
 
     # --- positions --------------------------------------------------------------------------------------
 
@@ -116,7 +136,7 @@ class Path:
         return stack[-1] if stack and stack[-1].after >= position else None
 
     def _is_settled(self, name: str) -> bool:
-        return name in self._rules.called or not self._removed.isdisjoint(self._declared_as(name))
+        return name in self._rules.called or self._is_removed(name)
 
     def why_stopped(self, name: str, skipped: Entry, position: int) -> str:
         """Say why a new step must not begin, and how to declare the change."""
