@@ -8,11 +8,12 @@ from millpond.tasks._rules import children
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps import children as matching
-from millpond.tasks._steps import coroutines, failures
+from millpond.tasks._steps import coroutines, failures, paths
 from millpond.tasks._steps.call import StepCall
 from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._values import storing
-from tests.sim.bodies.judge import report_of
+from tests.sim.bodies.judge import NEVER_STOPS, report_of
+from tests.sim.bodies.outside import ONE_NAME
 from tests.sim.tasks.mutants import Mutant
 
 BUGS = {
@@ -52,6 +53,24 @@ BUGS = {
     ),
     "the body emits its items again": (OutputWriter._is_repeat, "has_passed_value or is_passed", "False"),
     "a failed try keeps its items": (OutputWriter.take_events, "event.step in self._step_parts", "False"),
+}
+DEPLOY_BUGS = {
+    "a new step waits for no stored call": Mutant(
+        ONE_NAME, StepCall._get_anew, "await self._keep_to_path()", "pass"
+    ),
+    "a new step of a branch waits for no stored call": Mutant(
+        ONE_NAME, StepCall._keep_to_path, "if stepper.skipped(position) is None:", "if True:"
+    ),
+    "a declared rename is ignored": Mutant(NEVER_STOPS, paths.Path.stored_name, "return old", "return name"),
+    "a declared removal is ignored": Mutant(
+        NEVER_STOPS, paths.Path._is_settled, " or self._is_removed(name)", ""
+    ),
+    "an added step comes after the stored outcomes": Mutant(
+        NEVER_STOPS, StepCall._get_anew, "stepper.path.insertions.add(self.name)", "pass"
+    ),
+    "an added call moves its branch past the stored ones": Mutant(
+        ONE_NAME, paths.Path.note_outcome, " and not self.is_added(outcome.name)", ""
+    ),
 }
 
 
@@ -105,3 +124,12 @@ def test_a_planted_bug_is_found(name, begin_search):
         assert any(
             report_of(seed, is_calm=is_calm).broken for seed in range(300) for is_calm in (True, False)
         )
+
+
+@pytest.mark.planted
+@pytest.mark.parametrize("name", DEPLOY_BUGS)
+def test_a_planted_bug_in_deploys_breaks_its_promise(name, begin_search):
+    mutant = DEPLOY_BUGS[name]
+    with mutant.planted():
+        begin_search()
+        assert any(report_of(seed, is_calm=False).anomaly == mutant.invariant for seed in range(600))

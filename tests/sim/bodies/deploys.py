@@ -25,15 +25,20 @@ class Deploy(NamedTuple):
     renamed: frozenset[str] = frozenset()
     declares: str = "at the start"
     """Where the body calls `patched`: "at the start", "in place", or "once stopped" by a further release."""
+    overlooks_renames: bool = False
+    """Whether a release that is declared "once stopped" declares its other changes at the start."""
     renames_functions: bool = False
 
-    def declarations(self, name):
+    def declarations(self, name, where):
         """Yield the arguments of `patched` for the changes at a node."""
+        is_partial = self.overlooks_renames and (self.declares, where) == ("once stopped", "at the start")
+        if where != self.declares and not is_partial:
+            return
         if name in self.removed:
             yield {"old": f"removed before {name}"}
         if name in self.added:
             yield {"new": f"added before {name}"}
-        if name in self.renamed:
+        if name in self.renamed and not is_partial:
             yield {"old": name, "new": name + RENAMED}
 
     @property
@@ -42,9 +47,13 @@ class Deploy(NamedTuple):
 
 
 def random_deploy(body, random):
-    """Change any places. A wait moves the ends of rivals, so a calm body with rivals only gets steps."""
+    """Change any places. A wait moves the ends of rivals, so a calm body with rivals only gets steps. So
+    does a large body with threads, whose waits take real time.
+    """
     places = list(_places(body.nodes, may_wait=True))
-    keeps_timing = body.is_calm and any(node.kind in RIVALRIES for node, _ in places)
+    kinds = [node.kind for node, _ in places]
+    is_slow = "threads" in kinds and len(kinds) > 15
+    only_steps = is_slow or (body.is_calm and any(kind in RIVALRIES for kind in kinds))
 
     def some_places():
         share = random.choice([0, 0.1, 0.4])
@@ -52,7 +61,7 @@ def random_deploy(body, random):
 
     def calls():
         return {
-            node.name: random.choice(["step", "sleep", "child"]) if may_wait and not keeps_timing else "step"
+            node.name: random.choice(["step", "sleep", "child"]) if may_wait and not only_steps else "step"
             for node, may_wait in some_places()
         }
 
@@ -63,6 +72,7 @@ def random_deploy(body, random):
         renamed=frozenset(node.name for node, _ in some_places() if not node.parts),
         declares=random.choice(["at the start", "in place", "once stopped", "once stopped"]),
         renames_functions=random.random() < 0.5,
+        overlooks_renames=random.random() < 0.5,
     )
 
 

@@ -76,9 +76,9 @@ class Interpreter:
         return view
 
     def _declare(self, places, where):
-        if self.deploy is not None and self.deploy.declares == where and hasattr(self.job, "patched"):
+        if self.deploy is not None and hasattr(self.job, "patched"):
             for name in places:
-                for names in self.deploy.declarations(name):
+                for names in self.deploy.declarations(name, where):
                     self.job.patched(**names)
 
     async def _changes_before(self, node, view):
@@ -104,7 +104,9 @@ class Interpreter:
 
     def see(self, view, name, what):
         view[name] = repr(what)
-        self.outside.note_seen(name, view[name])
+        may_stop = self.deploy is not None and self.deploy.declares == "once stopped"
+        if not may_stop:  # then only what reaches a function counts
+            self.outside.note_seen(name, view[name])
 
     async def call(self, node, view, names, *args, options=None, **kwargs):
         """Make one call of `current()`, given the name of its plain form and that of its twin."""

@@ -114,7 +114,7 @@ def _judge_output(world, info, expected, counts):
         world.items,
         is_done=info.state == "done",
         expected=expected,
-        may_have_marks=world.faults != "none" or has_failed_tries,
+        may_have_marks=world.faults != "none" or world.stops or has_failed_tries,
     )
 
 

@@ -118,10 +118,12 @@ class World:
             if (new := steps.get(name + RENAMED)) is not None and new.state in ("waiting", "done"):
                 self.outside.breaches.append((ONE_NAME, name))
 
-    def _after_stop(self, outcome):
-        """Deploy the missing declarations. If none are missing, the job fails without waiting for an hour."""
-        if self.outside.deploy is None or self.deploy.declares != "once stopped":
-            return outcome._replace(kind="fail")
+    def _after_pass(self, outcome):
+        """After a stop, deploy the missing declarations. If none are missing, fail the job at once."""
+        is_undeclared = self.outside.deploy is not None and self.deploy.declares == "once stopped"
+        has_diverged = outcome.kind == "error" and outcome.error[0] == "InvalidRequest"
+        if not (is_undeclared and (outcome.kind == "unfit" or has_diverged)):
+            return outcome._replace(kind="fail") if outcome.kind == "unfit" else outcome
         self.stops += 1
         self.deploy = self.deploy._replace(declares="at the start")
         return AttemptOutcome("snooze")
@@ -218,7 +220,7 @@ class World:
                 self.outside.emitted.note_crash({name.removesuffix(RENAMED) for name in stored})
             if has_crashed:
                 return AttemptOutcome("snooze")
-            return self._after_stop(outcome) if outcome.kind == "unfit" else outcome
+            return self._after_pass(outcome)
 
         return {"call": crashing_call, "acall": crashing_acall, "_run": crashing_run}
 
