@@ -169,10 +169,11 @@ class Branch(Protocol):
     async def repeat_timeouts(self, name: str) -> None:
         """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
 
-    async def settle_timeouts(self, name: str) -> None:
-        """Before a new call: wait until the stored expiries are repeated, and let the next write store new
-        ones.
-        """
+    async def settle_timeouts(self) -> None:
+        """Before a new step: wait until the stored expiries are repeated."""
+
+    async def keep_expiries(self, name: str) -> None:
+        """Let the next write store the new expiries, since the body goes on from them to this step."""
 
     async def describe_cancellation(self) -> Cancellation:
         """Describe the cancellation that has just reached this task."""
@@ -361,9 +362,10 @@ class StepCall:
             if is_added and self.kind == "step" and stepper.skipped(stepper.path.position(branch.item)):
                 stepper.path.insertions.add(self.name)
             else:
-                await branch.settle_timeouts(self.name)
+                await branch.settle_timeouts()
             if self.name not in self._rules.history.steps and not is_added:
                 await self._keep_to_path()
+            await branch.keep_expiries(self.name)
             if stepper.failures.has_open:
                 await branch.let_failures_spread()
                 stepper.check()

@@ -302,7 +302,7 @@ class TaskBranch:
     async def repeat_timeouts(self, name: str) -> None:
         self._on_loop.expiries.begin_repeats(name)
 
-    async def settle_timeouts(self, name: str) -> None:
+    async def settle_timeouts(self) -> None:
         stepper = self._stepper
         expiries = self._on_loop.expiries
         turns = self._on_loop.turns
@@ -313,6 +313,9 @@ class TaskBranch:
             await turns.take(stepper.order.after_stored)  # so that the other branches have made their calls
             turns.release()
             stepper.check_path()
+
+    async def keep_expiries(self, name: str) -> None:
+        expiries = self._on_loop.expiries
         if expiries.has_unstored:
             await let_others_run()  # so that each timeout has reached the calls that it cancels
         expiries.bind(name, self.task)

@@ -78,10 +78,19 @@ class Path:
     def stored_name(self, name: str) -> str:
         """Return the name under which this job has a step that may have been renamed."""
         history = self._rules.history
-        if not (self._former and isinstance(name, str)) or name in history.steps:
+        if not (self._former and isinstance(name, str)):
             return name
-        stored = history.steps, history.expiries, history.signals
-        return next((old for old in self._former_names(name) if any(old in it for it in stored)), name)
+        former = list(self._former_names(name))
+        if (old := next((it for it in former if it in history.steps), None)) is not None:
+            both = history.steps.get(name)
+            if both is not None and both.cancellation is None:
+                return name
+            if both is not None:  # a release without the declaration was cancelled before the step began
+                self.declare(name, "")
+            return old
+        if name in history.steps:
+            return name
+        return next((it for it in former if it in history.expiries or it in history.signals), name)
 
     def is_added(self, name: str) -> bool:
         return bool(self._former) and "" in self._former_names(name)

@@ -167,7 +167,10 @@ class ThreadBranch:
     async def repeat_timeouts(self, _name: str) -> None:
         pass  # a thread has no timeouts of an event loop
 
-    async def settle_timeouts(self, _name: str) -> None:
+    async def settle_timeouts(self) -> None:
+        pass
+
+    async def keep_expiries(self, _name: str) -> None:
         pass
 
     async def describe_cancellation(self) -> Cancellation:
