@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import warnings
 from contextvars import ContextVar
 from pathlib import Path
 from random import Random
@@ -12,7 +11,7 @@ from pydantic_ai import Agent, ModelHTTPError, ModelRateLimitError
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from millpond.pydantic_ai import MillpondDurability
-from millpond.tasks import App, TaskWarning, current
+from millpond.tasks import App, current
 
 app = App("fan-out", timeout=60)
 has_faults = ContextVar("has_faults")
@@ -78,5 +77,4 @@ async def summarise(seed: int, is_disturbed: bool) -> list[str]:
 
 
 if __name__ == "__main__":
-    warnings.simplefilter("error", TaskWarning)  # so a report shows in the job's result
     app.run()

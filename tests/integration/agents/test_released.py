@@ -12,15 +12,14 @@ from tests.support.history import SOURCES, extract_source
 
 RELEASE = "18d11c713"
 PROGRAM = """
-import asyncio, sys, warnings
+import asyncio, sys
 import millpond
 from pydantic_ai import Agent, RunContext
 from millpond.pydantic_ai import MillpondDurability
-from millpond.tasks import App, TaskWarning
+from millpond.tasks import App
 
 _, source, phase = sys.argv
 assert millpond.__file__.startswith(source)
-warnings.simplefilter("error", TaskWarning)
 app = App("released")
 agent = Agent("test", name="clerk", capabilities=[MillpondDurability()])
 hanging = asyncio.Event()

@@ -10,7 +10,7 @@ from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, Text
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from millpond.pydantic_ai import MillpondDurability
-from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.tasks import App, JobFailed, current
 from millpond.tasks._rules import passes
 from tests.integration.agents.scripts import scripted, task_of
 from tests.integration.manual.quickstart import ROOT, blocks
@@ -69,7 +69,7 @@ def test_runs_keep_their_histories_when_they_start_in_another_order(millpond_tas
     assert sorted(requests) == ["a", "b", "c"]
 
 
-def test_a_changing_prompt_warns_and_repeats_no_tool(millpond_tasks):
+def test_a_changing_prompt_stops_the_job_and_repeats_no_tool(millpond_tasks):
     agent = echoing(runs := Counter())
 
     async def ask() -> list[str]:
@@ -78,18 +78,36 @@ def test_a_changing_prompt_warns_and_repeats_no_tool(millpond_tasks):
         await current().asleep("pause", 60)
         return outputs
 
-    with pytest.warns(TaskWarning, match="by order"):
-        assert enqueue(ask).result() == ["a at 1;", "b at 1;"]
-    assert runs == {"passes": 2, "model": 4, "echo": 2}
+    job = enqueue(ask)
+    millpond_tasks.drain()
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert (job.info().waits_for, runs) == ("release", {"passes": 2, "model": 4, "echo": 2})
 
 
-def test_indistinguishable_runs_warn_if_different_tasks_start_them(millpond_tasks):
+@pytest.mark.parametrize(("deps", "state"), [(None, "done"), ({"user": 7}, "done"), (object(), "retrying")])
+def test_other_instructions_replay_a_run_unless_only_they_identify_it(millpond_tasks, deps, state):
+    agent = echoing(runs := Counter())
+
+    async def ask() -> None:
+        runs["passes"] += 1
+        await agent.run("go", deps=deps, instructions=f"Today is day {runs['passes']}.")
+        await current().asleep("pause", 60)
+
+    job = enqueue(ask)
+    millpond_tasks.drain()
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert (job.info().state, runs["echo"]) == (state, 1)
+
+
+def test_indistinguishable_runs_fail_if_different_tasks_start_them(millpond_tasks):
     agent = agent_of(scripted(Counter(), ("unknown", "{}")))
 
     async def ask() -> None:
         await asyncio.gather(*(agent.run("go", deps=object()) for _ in range(2)))
 
-    with pytest.warns(TaskWarning, match="cannot tell them apart"):
+    with pytest.raises(JobFailed, match="concurrent branches"):
         enqueue(ask).result()
 
 
@@ -220,7 +238,7 @@ def test_no_tool_starts_beside_a_stored_call_that_has_become_invalid(millpond_ta
 
 
 @pytest.mark.parametrize("place", ["prompt", "deps"])
-def test_a_job_stops_once_a_guess_by_order_proves_wrong(millpond_tasks, place):
+def test_a_job_stops_at_a_run_that_is_added_before_a_stored_one(millpond_tasks, place):
     agent = echoing(runs := Counter())
 
     async def ask() -> None:
@@ -231,14 +249,13 @@ def test_a_job_stops_once_a_guess_by_order_proves_wrong(millpond_tasks, place):
     job = enqueue(ask)
     millpond_tasks.drain()
     millpond_tasks.advance(60)
-    with pytest.warns(TaskWarning, match="by order"):
-        millpond_tasks.drain()
-    assert "taken this run's history" in job.info().errors[-1].message
+    millpond_tasks.drain()
+    assert job.info().waits_for == "release"
     assert runs["echo"] == 1
 
 
 @pytest.mark.parametrize("changed", ["ctx.deps", "items"])
-def test_a_tool_that_changes_an_argument_warns(millpond_tasks, changed):
+def test_a_tool_that_changes_an_argument_fails_the_job(millpond_tasks, changed):
     agent = agent_of(scripted(Counter(), ("add", '{"items": []}')))
 
     @agent.tool
@@ -248,7 +265,7 @@ def test_a_tool_that_changes_an_argument_warns(millpond_tasks, changed):
     async def ask() -> None:
         await agent.run("go", deps=[])
 
-    with pytest.warns(TaskWarning, match=f"the tool add has changed its argument '{changed}'"):
+    with pytest.raises(JobFailed, match=f"the tool add has changed its argument '{changed}'"):
         enqueue(ask).result()
 
 

@@ -25,7 +25,7 @@ def verdict(seed, job, expected):
     try:
         return "equal" if job.result(timeout=120) == expected else "wrong"
     except JobFailed as error:
-        if error.type != "TaskWarning":
+        if "concurrent branches" not in error.message:
             raise
         print(f"seed {seed}: {error}")
         return "reported"

@@ -20,7 +20,7 @@ from pydantic_ai.messages import (
     UserPromptPart,
 )
 
-from millpond.tasks import App, InvalidArguments, JobFailed, TaskWarning, current
+from millpond.tasks import App, InvalidArguments, JobFailed, current
 
 PICTURE = BinaryContent(b"\xff\x00abcd", media_type="application/pdf")
 MESSAGES = [
@@ -125,10 +125,9 @@ def test_a_value_that_would_arrive_changed_is_refused(millpond_tasks, annotation
         echo_of(annotation, Any).enqueue(value)
 
 
-def test_an_array_under_any_arrives_as_a_list_with_a_warning(millpond_tasks):
-    with pytest.warns(TaskWarning, match="ndarray arrives as list"):
-        job = echo_of(dict[str, Any], Any).enqueue({"vector": np.array([1, 2])})
-    assert job.result() == {"vector": [1, 2]}
+def test_an_array_under_any_is_rejected(millpond_tasks):
+    with pytest.raises(InvalidArguments, match="ndarray arrives as list"):
+        echo_of(dict[str, Any], Any).enqueue({"vector": np.array([1, 2])})
 
 
 def test_messages_without_an_annotation_stop_the_job_and_say_so(millpond_tasks):

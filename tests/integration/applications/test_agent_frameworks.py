@@ -84,7 +84,6 @@ model, tools = Scripted(), [look_up, refund]
 """
 WORKER = """
 import warnings, millpond.tasks, recipe
-warnings.simplefilter("error", millpond.tasks.TaskWarning)
 recipe.app.run()
 """
 

@@ -12,10 +12,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
+from millpond.tasks._warnings import forget_warnings
 
 from millpond.django.framework import InvalidTask, TaskResultDoesNotExist
 from millpond.tasks import InvalidArguments, JobFailed, TaskWarning
-from millpond.tasks._warnings import forget_warnings
 from tests.integration.databases.project import workers
 from tests.integration.databases.shop import tasks
 from tests.integration.databases.shop.models import Note

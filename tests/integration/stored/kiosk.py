@@ -54,16 +54,15 @@ def declare(app: App, effects: Path, *, hanging: tuple[str, ...] = ()) -> dict[s
         try:
             await current().await_signal("never")
         except JobCancelled:
-            await steps("restock", "refund", "apologise")
+            with current().undoing():
+                await steps("restock", "refund", "apologise")
             raise
 
     async def ordered(order: Order) -> str:
         return repr(order)
 
     return {
-        body.__name__: app.task(name=body.__name__, retries=[0.01] * 5, graceful_cancel=body is cancelled)(
-            body
-        )
+        body.__name__: app.task(name=body.__name__, retries=[0.01] * 5)(body)
         for body in (in_time, expired, cancelled, ordered)
     }
 

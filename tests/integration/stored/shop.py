@@ -29,7 +29,7 @@ def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> 
     tasks = {}
 
     def task(body: Any) -> Any:
-        options = {"keep": KEEP, "retries": [0.01] * 5, "graceful_cancel": body.__name__ == "cancelled"}
+        options = {"keep": KEEP, "retries": [0.01] * 5}
         tasks[body.__name__] = app.task(name=body.__name__, **options)(body)
         return tasks[body.__name__]
 
@@ -103,8 +103,9 @@ def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> 
         try:
             current().wait("never", str)
         except JobCancelled:
-            step("restock")
-            step("refund")
-            step("apologise")
+            with current().undoing():
+                step("restock")
+                step("refund")
+                step("apologise")
 
     return tasks

@@ -72,7 +72,8 @@ def trip(directory: str) -> None:
     try:
         job.step("heard", note, directory, job.receive_message("where", str, channel="chat"))
     except JobCancelled:
-        job.step("refund", note, directory, "refund")
+        with current().undoing():
+            job.step("refund", note, directory, "refund")
         raise
     job.continue_as(TASKS["trip"].later(directory))
 
@@ -89,7 +90,8 @@ async def trip_in_coroutine(directory: str) -> None:
     try:
         await job.astep("heard", note, directory, await job.areceive_message("where", str, channel="chat"))
     except JobCancelled:
-        await job.astep("refund", note, directory, "refund")
+        with current().undoing():
+            await job.astep("refund", note, directory, "refund")
         raise
     await job.acontinue_as(TASKS["trip_in_coroutine"].later(directory))
 

@@ -9,8 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from millpond.tasks import App, TaskWarning
-from millpond.tasks._warnings import forget_warnings
+from millpond.tasks import App
 from tests.support.fast_path import warm_app
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -109,9 +108,3 @@ def world(request, name, tmp_path):
 def real(request, name, tmp_path):
     """A world in which jobs run beside the test."""
     yield from world_of(request, name, tmp_path)
-
-
-def warns_of_other_arguments():
-    """Expect the warning of a reused id, even if this line has already given it with another backend."""
-    forget_warnings()
-    return pytest.warns(TaskWarning, match="other arguments")

@@ -11,7 +11,6 @@ import pytest
 from millpond import connect
 from millpond.errors import InvalidRequest
 from millpond.tasks import App, Fail, Snooze, current
-from tests.integration.tasks.conftest import warns_of_other_arguments
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 HOUR = timedelta(hours=1)
@@ -230,8 +229,8 @@ def test_the_id_of_an_ordinary_job_makes_no_second_one(world, delay):
     def echo(number: int) -> None: ...
 
     job = echo.using(delay=delay).enqueue(1)
-    with warns_of_other_arguments():
-        assert not echo.using(id=job.id).enqueue(2).is_new
+    with pytest.raises(InvalidRequest, match="other arguments"):
+        echo.using(id=job.id).enqueue(2)
     with pytest.raises(InvalidRequest, match="cannot replace"):
         echo.using(id=job.id, debounce=1).enqueue(3)
     assert job.info().arguments == {"number": 1}

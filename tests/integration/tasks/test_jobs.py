@@ -26,7 +26,7 @@ from millpond.tasks import (
     UnknownTask,
     current,
 )
-from tests.integration.tasks.conftest import warns_of_other_arguments, world_of
+from tests.integration.tasks.conftest import world_of
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 HOUR = timedelta(hours=1)
@@ -233,12 +233,12 @@ def test_an_id_makes_a_repeated_call_harmless(world):
     sent = world.app.send_many([prepared, Prepared.from_bytes(bytes(prepared))])
     assert ({job.id for job in sent}, sorted(job.is_new for job in sent)) == ({prepared.id}, [False, True])
     named = note.using(id="order 17")
-    with warns_of_other_arguments():
-        assert [named.enqueue(name).is_new for name in ("first", "second")] == [True, False]
+    assert [named.enqueue("first").is_new for _ in range(2)] == [True, False]
+    with pytest.raises(InvalidRequest):
+        named.enqueue("second")
     world.start()
     assert (world.app.job("order 17").result(WAIT), sent[0].result(WAIT)) == ("first", "prepared")
-    with warns_of_other_arguments():
-        assert not named.enqueue("third").is_new
+    assert not named.using(keep_existing=True).enqueue("third").is_new
     assert not world.app.send(prepared).is_new
     note.enqueue("end").result(WAIT)
     assert sorted(ran) == ["end", "first", "prepared"]

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
+from millpond.errors import InvalidRequest
 from millpond.tasks import Prepared, current
-from tests.integration.tasks.conftest import warns_of_other_arguments
 
 
-def test_a_stored_call_with_the_id_of_a_waiting_job_returns_that_job(world):
+def test_a_stored_call_with_the_id_of_a_waiting_job_replaces_nothing(world):
     ran = []
     task = world.app.task(lambda number: ran.append(number) or number)
     job = task.enqueue(1)
     stored = bytes(task.using(id=job.id).prepare(2))
-    with warns_of_other_arguments():
-        assert not world.app.send(Prepared.from_bytes(stored)).is_new
+    with pytest.raises(InvalidRequest):
+        world.app.send(Prepared.from_bytes(stored))
     world.start()
     assert job.result(30) == 1
-    with warns_of_other_arguments():
-        assert not world.app.send(Prepared.from_bytes(stored)).is_new
+    with pytest.raises(InvalidRequest):
+        world.app.send(Prepared.from_bytes(stored))
     assert ran == [1]
 
 

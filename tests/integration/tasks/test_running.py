@@ -11,8 +11,8 @@ from contextlib import closing
 import pytest
 
 from millpond._tracing.current import RealEnvironment
-from millpond.errors import QueueFull
-from millpond.tasks import App, JobFailed, Progress, TaskAdmin, TaskWarning, current, list_apps
+from millpond.errors import InvalidConfig, QueueFull
+from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
 from millpond.tasks.task import Task
 from millpond.tracing import Tracing, continuing
 from tests.integration.tasks.conftest import working
@@ -97,10 +97,10 @@ def test_a_new_rate_applies_to_the_jobs_that_already_wait(real, limits):
 
 
 @pytest.mark.parametrize("limits", [{"limit": 1}, {"rate": 1}, {"rate": (1, "{user}")}], ids=str)
-def test_another_queue_warns_that_it_defeats_a_limit(millpond_tasks, limits):
+def test_another_queue_is_rejected_since_it_defeats_a_limit(millpond_tasks, limits):
     task = App("shop").task(name="book", **limits)(lambda user: user)
     task.using(queue="default")
-    with pytest.warns(TaskWarning, match="counted per queue"):
+    with pytest.raises(InvalidConfig, match="counted per queue"):
         task.using(queue="urgent")
 
 

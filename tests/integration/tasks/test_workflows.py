@@ -23,9 +23,9 @@ def test_a_trip_has_retries_children_messages_a_new_run_and_a_refund(world, kind
     app = world.app
     app.task(bodies.ticket)
     if kind == "pool":
-        trip = bodies.in_pool(app, bodies.trip, monkeypatch, graceful_cancel=True)
+        trip = bodies.in_pool(app, bodies.trip, monkeypatch)
     else:
-        trip = app.task(graceful_cancel=True)(bodies.trip if kind == "plain" else bodies.trip_in_coroutine)
+        trip = app.task(bodies.trip if kind == "plain" else bodies.trip_in_coroutine)
     monkeypatch.setattr(bodies, "TASKS", {task.name.rpartition(".")[2]: task for task in app.tasks.values()})
     world.start(processes=1)
 

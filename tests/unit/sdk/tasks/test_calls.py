@@ -11,7 +11,7 @@ from millpond.tasks import App, current
 
 
 @pytest.mark.parametrize(
-    ("kind", "most"), [("plain", 2), ("unique", 3), ("cancel", 1), ("signal", 6), ("child", 9)]
+    ("kind", "most"), [("plain", 2), ("unique", 3), ("cancel", 1), ("signal", 7), ("child", 9)]
 )
 async def test_a_job_takes_few_calls(millpond_tasks, monkeypatch, kind, most):
     app, calls = App("shop"), []

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from millpond.errors import InvalidRequest
-from millpond.tasks import App, TaskWarning, current
+from millpond.errors import InvalidConfig, InvalidRequest
+from millpond.tasks import App, current
 from millpond.tasks.deferral import Deferred
 from millpond.tasks.outbox import Row, send_rows
 from millpond.tasks.task import Prepared, Task
@@ -38,9 +38,16 @@ def relay(app, prepared):
     return list(app.session.call(partial(send_rows, app, [Row(1, bytes(prepared), 0)])).values())
 
 
+def rejected(app):
+    return {it.id for it in app.jobs(task="millpond.rejected_job")}
+
+
 def through_outbox(app, bound, order):
-    for error in relay(app, bound.prepare(order)):
-        raise error
+    """Raise the failure that a row in conflict leaves."""
+    earlier = rejected(app)
+    assert not relay(app, bound.prepare(order))
+    for job in rejected(app) - earlier:
+        raise InvalidRequest(reason=app.job(job).info().arguments["reason"])
 
 
 PATHS = {
@@ -55,33 +62,55 @@ on_every_path = pytest.mark.parametrize("send", PATHS.values(), ids=PATHS)
 @on_every_path
 @pytest.mark.parametrize("chosen", ["order-17", None])
 @pytest.mark.parametrize("debounce", [None, 5])
-def test_the_id_of_another_task_is_rejected(app, charge, ship, *, send, chosen, debounce):
+def test_the_id_of_another_task_is_rejected(app, millpond_tasks, charge, ship, *, send, chosen, debounce):
     job = charge.using(id=chosen).enqueue(17)
     for _ in ("waiting", "done"):
         with pytest.raises(InvalidRequest, match="belongs to a job of task charge, so ship was not"):
             send(app, ship.using(id=job.id, debounce=debounce), 18)
         assert job.result() == 17
+        millpond_tasks.advance(1)
 
 
 @on_every_path
 @pytest.mark.parametrize("chosen", ["order-17", None])
-def test_other_arguments_and_a_cancelled_job_warn(app, charge, send, chosen):
+def test_other_arguments_and_a_cancelled_job_raise(app, millpond_tasks, charge, send, chosen):
     job = charge.using(id=chosen).enqueue(17)
     bound = charge.using(id=job.id)
     send(app, bound, 17)
-    with pytest.warns(TaskWarning, match="has other arguments"):
+    with pytest.raises(InvalidRequest, match="has other arguments"):
         send(app, charge.using(id=charge.using(id=chosen and "order-18").enqueue(18).id), 19)
     job.cancel()
-    with pytest.warns(TaskWarning, match="was cancelled"):
+    millpond_tasks.advance(1)
+    with pytest.raises(InvalidRequest, match="was cancelled"):
         send(app, bound, 17)
+    send(app, bound.using(keep_existing=True), 19)
     assert job.info().state == "cancelled"
 
 
-async def test_the_warning_names_the_callers_line_and_the_job_is_returned(charge):
+def test_a_prepared_job_can_be_sent_again_after_its_cancellation(app, charge):
+    prepared = charge.using(id="a").prepare(1)
+    app.send(prepared).cancel()
+    assert not app.send(prepared).is_new
+
+
+def test_a_batch_with_other_jobs_or_a_cancelled_one_raises(charge):
+    named = charge.using(id="all")
+    batch = named.enqueue_many([(1,)])
+    assert not named.enqueue_many([(1,)]).is_new
+    with pytest.raises(InvalidRequest):
+        named.enqueue_many([(2,)])
+    batch.cancel()
+    with pytest.raises(InvalidRequest):
+        named.enqueue_many([(1,)])
+    assert named.using(keep_existing=True).enqueue_many([(2,)]).jobs == batch.jobs
+
+
+async def test_keep_existing_returns_the_job_and_needs_an_id(charge):
+    with pytest.raises(InvalidConfig):
+        charge.using(keep_existing=True).enqueue(1)
     await charge.using(id="a").aenqueue(1)
-    with pytest.warns(TaskWarning) as caught:
-        job = await charge.using(id="a").aenqueue(2)
-    assert (caught[0].filename, job.is_new, await job.aresult()) == (__file__, False, 1)
+    job = await charge.using(id="a", keep_existing=True).aenqueue(2)
+    assert (job.is_new, await job.aresult()) == (False, 1)
 
 
 def test_a_continued_job_is_compared_with_its_start(app, ship):
@@ -89,7 +118,7 @@ def test_a_continued_job_is_compared_with_its_start(app, ship):
     first = app.task(name="first")(lambda order: current().continue_as(middle.later()))
     assert first.using(id="a").enqueue(1).result() == 2
     assert not first.using(id="a").enqueue(1).is_new
-    with pytest.warns(TaskWarning, match="other arguments"):
+    with pytest.raises(InvalidRequest, match="other arguments"):
         first.using(id="a").enqueue(2)
     for task in (middle, ship):
         with pytest.raises(InvalidRequest, match="a job of task first"):
@@ -113,32 +142,20 @@ def test_the_job_is_returned_if_an_older_version_left_the_aliases_unknown(app, c
     assert [app.send(call).is_new for call in calls] == [True, False]
 
 
-def test_a_rejected_row_is_sent_once_the_id_is_free(millpond_tasks, app, charge, ship):
-    row = ship.using(id="a").prepare(2)
-    millpond_tasks.advance(1)
-    charge.using(id="a").enqueue(1).result()
-    assert relay(app, row)
-    millpond_tasks.advance(61)
-    assert not relay(app, row)
-    assert app.job("a").result() == 2
-
-
-def test_a_warning_that_is_an_error_keeps_no_row(app, charge, caplog):
+def test_a_row_in_conflict_becomes_one_failed_job(app, millpond_tasks, charge):
     charge.using(id="a").enqueue(1)
-    assert not relay(app, charge.using(id="a").prepare(2))
-    assert "has other arguments" in caplog.text
+    row = charge.using(id="a").prepare(2)
+    assert not relay(app, row)
+    assert not relay(app, row)
+    assert [it.task for it in millpond_tasks.drain().failed] == ["millpond.rejected_job"]
+    assert app.job("a").result() == 1
 
 
 def test_a_deferred_batch_cannot_take_the_id_of_another_task(app, charge, ship):
     charge.using(id="all").enqueue_many([(1,)])
     record, (call,), _ = ship.using(id="all")._planned([(1,)], None, "wait")
     member = Prepared(app.name, call, batch=record)
-    assert "with jobs of charge" in str(*relay(app, member))
+    assert not relay(app, member)
+    assert len(rejected(app)) == 1
     with pytest.raises(InvalidRequest, match="with jobs of charge"):
         Deferred(app, [member], is_coming=False).send()
-
-
-def test_repeating_a_cancelled_batch_logs_a_warning(charge, caplog):
-    charge.using(id="all").enqueue_many([(1,)]).cancel()
-    charge.using(id="all").enqueue_many([(1,)])
-    assert "batch all exists and was cancelled" in caplog.text

@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 import sys
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from types import ModuleType
 
 import pytest
 
-from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.tasks import App, JobFailed, current
 from tests.support.output import shown
 
 
@@ -74,47 +73,6 @@ def test_a_job_stops_if_the_base_of_a_moved_exception_leads_elsewhere(
     assert ran == ["invoice"]
 
 
-@pytest.fixture
-def steps_of(app, millpond_tasks):
-    """Returns a job whose steps and sleeps have the names `before`, and after a deploy `after`."""
-
-    def run(before, after):
-        names = [*before]
-
-        @app.task
-        def order() -> None:
-            for name in names:
-                if name == "go":
-                    current().wait("go", str)
-                elif name == "nap":
-                    current().sleep("nap", 60)
-                else:
-                    current().step(name, int)
-
-        return after_a_deploy(millpond_tasks, order, lambda: names.__setitem__(slice(None), after))
-
-    return run
-
-
-@pytest.mark.parametrize("after", [["pay", "go"], ["pay", "nap"], ["go", "ship", "nap"]])
-def test_a_new_step_in_place_of_a_stored_one_is_a_warning(steps_of, after):
-    job = steps_of(["charge", "go"], after)
-    with pytest.warns(TaskWarning, match="never asked for its stored step 'charge'") as caught:
-        job.result()
-    assert len(caught) == 1
-
-
-@pytest.mark.parametrize("after", [["audit", "charge", "go"], ["nap", "charge", "go"], ["go"]])
-def test_adding_or_only_removing_a_step_is_no_warning(steps_of, after):
-    with warnings.catch_warnings(action="error"):
-        assert steps_of(["charge", "go"], after).result() is None
-
-
-def test_a_filter_makes_the_warning_fail_the_job(steps_of):
-    with warnings.catch_warnings(action="error"), pytest.raises(JobFailed, match="TaskWarning"):
-        steps_of(["charge", "go"], ["pay", "go"]).result()
-
-
 def test_an_added_step_doubles_no_item_and_hides_no_new_one(app, millpond_tasks):
     releases = []
 
@@ -124,6 +82,7 @@ def test_an_added_step_doubles_no_item_and_hides_no_new_one(app, millpond_tasks)
         job.step("plan", int)
         job.emit("planned")
         if releases:
+            job.patched(new="audit")
             job.step("audit", int)
             job.emit("audited")
         job.emit("approve?")

@@ -12,7 +12,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.tasks import App, JobFailed, current
 from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps.timers import check_loop
 from tests.sim.bodies.outside import VirtualLoop
@@ -276,6 +276,7 @@ def test_a_deploy_may_remove_a_pause_that_decides_nothing_and_add_a_step(app):
     @app.task
     async def body() -> None:
         passes.append(is_first := not passes)
+        current().patched(new="new *")
         branches = []
         for number in range(3):
             branches.append(asyncio.create_task(current().astep(f"{number}", after, 1, "answer")))
@@ -398,6 +399,7 @@ def test_a_step_that_a_deploy_adds_before_a_gather_does_not_slow_later_passes(
         await step("long", 60)
         beating = asyncio.create_task(beat())
         if number:
+            current().patched(new="added")
             await step("added")
         beating.cancel()
         return [await it for it in asyncio.as_completed([named("slow", 30), named("quick", 1)])]
@@ -409,7 +411,7 @@ def test_a_step_that_a_deploy_adds_before_a_gather_does_not_slow_later_passes(
     assert three_passes(body) == ([["quick", "slow"]] * 3, [90, seconds, seconds])
 
 
-def test_a_heartbeat_beside_a_step_gets_a_warning_and_a_deploy_may_remove_it(three_passes):
+def test_a_deploy_may_remove_a_heartbeat_beside_a_step(three_passes):
     async def beat():
         while True:
             await asyncio.sleep(5)
@@ -421,9 +423,8 @@ def test_a_heartbeat_beside_a_step_gets_a_warning_and_a_deploy_may_remove_it(thr
             beating.cancel()
             await step("tidy up")
 
-    with pytest.warns(TaskWarning) as caught:
-        three_passes(body)
-    assert "a timer has fired 120 times beside the step 'render'" in str(caught[0].message)
+    results, _ = three_passes(body)
+    assert results == [None] * 3
 
 
 def test_a_job_stops_if_a_deploy_removes_the_sleep_that_has_won_a_race(app):
@@ -462,7 +463,7 @@ def test_an_expiry_that_is_named_by_its_frame_is_repeated(three_passes, monkeypa
     assert three_passes(body) == ([(False, None)] * 3, [21, 20, 20])
 
 
-def test_a_body_with_a_loop_of_its_own_gets_a_warning_and_its_later_timers_are_recorded(app):
+def test_the_later_timers_of_a_body_with_a_loop_of_its_own_are_recorded(app):
     seen = []
 
     async def main():
@@ -476,8 +477,7 @@ def test_a_body_with_a_loop_of_its_own_gets_a_warning_and_its_later_timers_are_r
         with closing(VirtualLoop()) as loop:
             loop.run_until_complete(main())
 
-    with pytest.warns(TaskWarning, match="an event loop that the body has made"):
-        order.enqueue().result(LONG_SECONDS)
+    order.enqueue().result(LONG_SECONDS)
     assert seen == [(False, None)] * 2
 
 

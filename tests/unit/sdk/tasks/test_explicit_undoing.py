@@ -1,4 +1,4 @@
-"""`graceful_cancel="explicit"`, and deploys that add the option (rule J13), with the fixture's clock."""
+"""Blocks of `undoing()`, and deploys that change `graceful_cancel` (rule J13), with the fixture's clock."""
 
 from __future__ import annotations
 
@@ -11,16 +11,14 @@ from itertools import count
 import pytest
 
 from millpond.errors import InvalidConfig
-from millpond.tasks import App, JobCancelled, JobFailed, TaskWarning, current
+from millpond.tasks import App, JobCancelled, JobFailed, current
 from millpond.tasks._rules.releases import Declarer
 from millpond.tasks._steps import undoing
-from millpond.tasks._warnings import forget_warnings
 from millpond.tasks.task import declaration_of
 
 
 @pytest.fixture
 def app(millpond_tasks):
-    forget_warnings()
     return App("shop")
 
 
@@ -34,7 +32,7 @@ def cancel(app, millpond_tasks):
     """Runs a body until it waits, cancels its job, and returns the state in which that ends."""
 
     def cancel(body):
-        job = app.task(graceful_cancel="explicit", retries=0)(body).enqueue()
+        job = app.task(retries=0)(body).enqueue()
         millpond_tasks.drain()
         job.cancel()
         with pytest.raises(JobFailed) as caught:
@@ -44,9 +42,11 @@ def cancel(app, millpond_tasks):
     return cancel
 
 
-def test_another_word_is_refused(app):
-    with pytest.raises(InvalidConfig, match="'explicit', True or False"):
-        app.task(name="any", graceful_cancel="yes")(lambda: None)
+@pytest.mark.parametrize("value", ["yes", True])
+def test_another_value_is_rejected(app, value):
+    with pytest.raises(InvalidConfig) as caught:
+        app.task(name="any", graceful_cancel=value)(lambda: None)
+    assert caught.value.key == "graceful_cancel"
 
 
 def test_a_loop_that_swallows_the_cancellation_begins_no_step_and_reaches_its_refund(cancel, events):
@@ -60,7 +60,6 @@ def test_a_loop_that_swallows_the_cancellation_begins_no_step_and_reaches_its_re
         with job.undoing():
             job.sleep("cool off", 60)
             job.step("refund", events.append, "refund")
-        job.step("ship", events.append, "ship")
 
     assert (cancel(agent), events) == ("cancelled", ["refund"])
 
@@ -90,19 +89,70 @@ def test_an_endless_loop_that_swallows_it_is_ended(cancel, events, monkeypatch, 
             with current().undoing():
                 await current().astep("close", events.append, "close")
 
-    with pytest.warns(TaskWarning, match="swallowed JobCancelled 5 times"):
-        assert (cancel(in_branch if is_async else plain), events) == ("cancelled", ["close"])
+    assert (cancel(in_branch if is_async else plain), events) == ("cancelled", ["close"])
 
 
-def test_a_refund_outside_the_block_does_not_run_and_gets_a_warning(cancel, events):
+@pytest.mark.parametrize("place", ["handler", "other handler", "later", "branch", "finally"])
+def test_a_refund_outside_the_block_fails_the_job(cancel, events, place):
+    def refund():
+        return current().astep("refund", events.append, "refund")
+
+    async def order() -> None:
+        wait = current().await_signal("approved")
+        if place == "finally":
+            try:
+                await wait
+            finally:
+                await refund()
+        if place == "other handler":
+            wait.close()
+            try:
+                await current().astep("ship", int, "no number")
+            except ValueError:
+                await current().using(retries=[60]).astep("refund", int, "the bank is down")
+        if place == "handler":
+            try:
+                await wait
+            except JobCancelled:
+                await refund()
+        await asyncio.gather(wait, return_exceptions=True)
+        await (refund() if place == "later" else asyncio.gather(refund()))
+
+    assert (cancel(order), events) == ("failed", [])
+
+
+@pytest.mark.parametrize("wraps_error", [False, True])
+def test_branches_without_clean_up_are_just_cancelled(cancel, events, wraps_error):
+    async def book(number, turns):
+        async with turns:
+            await current().await_signal(f"confirm {number}")
+            await current().astep(f"book {number}", events.append, number)
+
+    async def trip() -> None:
+        turns = asyncio.Semaphore(1)
+        try:
+            await asyncio.gather(*(book(number, turns) for number in range(3)))
+        except JobCancelled as error:
+            if wraps_error:
+                raise RuntimeError from error
+            raise
+
+    assert (cancel(trip), events) == ("cancelled", [])
+
+
+def test_a_cancellation_during_the_first_step_of_a_plain_job_runs_the_refund(app, events):
+    @app.task
     def order() -> None:
         try:
-            current().wait("approved")
+            current().step("charge", lambda: app.job(current().id).cancel())
+            current().step("ship", events.append, "ship")
         except JobCancelled:
-            current().step("refund", events.append, "refund")
+            with current().undoing():
+                current().step("refund", events.append, "refund")
 
-    with pytest.warns(TaskWarning, match="'refund' does not run"):
-        assert (cancel(order), events) == ("cancelled", [])
+    with pytest.raises(JobFailed) as caught:
+        order.enqueue().result()
+    assert (caught.value.state, events) == ("cancelled", ["refund"])
 
 
 def test_a_thread_of_a_pool_needs_its_own_block(cancel, events):
@@ -119,8 +169,7 @@ def test_a_thread_of_a_pool_needs_its_own_block(cancel, events):
             pool.submit(refund).result()
             pool.submit(job.step, "outside", events.append, "outside").result()
 
-    with pytest.warns(TaskWarning, match="'outside' does not run"):
-        assert (cancel(order), events) == ("cancelled", ["inside"])
+    assert (cancel(order), events) == ("failed", ["inside"])
 
 
 def test_a_job_fails_whose_body_leaves_a_thread_in_the_block(cancel):
@@ -179,14 +228,13 @@ def test_the_job_waits_for_a_branch_that_undoes_or_else_fails(cancel, events, ho
     assert (cancel(trip), events) == (state, ["refund"] * (state == "cancelled"))
 
 
-@pytest.mark.parametrize("option", ["explicit", True])
-def test_only_a_step_that_goes_forward_sees_the_cancellation(app, events, option):
+def test_only_a_step_that_goes_forward_sees_the_cancellation(app, events):
     def export() -> None:
         events.append(current().cancelled)
         app.job(current().id).cancel()
         events.append(current().cancelled)
 
-    @app.task(graceful_cancel=option)
+    @app.task(graceful_cancel="explicit")
     def report() -> None:
         try:
             current().step("export", export)
@@ -197,8 +245,7 @@ def test_only_a_step_that_goes_forward_sees_the_cancellation(app, events, option
     job = report.enqueue()
     with suppress(JobFailed):
         job.result()
-    expected = ("done", [False, False]) if option is True else ("cancelled", [False, True, False])
-    assert (job.info().state, events) == expected
+    assert (job.info().state, events) == ("cancelled", [False, True, False])
 
 
 # --- deploys ------------------------------------------------------------------------------------------------
@@ -206,7 +253,7 @@ def test_only_a_step_that_goes_forward_sees_the_cancellation(app, events, option
 
 @pytest.fixture
 def order(app, events):
-    """A task without `graceful_cancel`. `deploy` gives it another value of that, as a new worker does."""
+    """A task with `graceful_cancel=False`. `deploy` gives it another value of that, as a new worker does."""
 
     def hold_up(how):
         if how == "running":
@@ -216,7 +263,7 @@ def order(app, events):
         elif how == "retrying":
             raise OSError
 
-    @app.task(retries=[86_400])
+    @app.task(retries=[86_400], graceful_cancel=False)
     def order(how: str) -> None:
         job = current()
         job.step("charge", events.append, "charge")
@@ -230,7 +277,7 @@ def order(app, events):
 
     def deploy(is_graceful, *, is_taken_over=True):
         before = order.settings
-        order.settings = before._replace(is_graceful=is_graceful, is_explicit=is_graceful)
+        order.settings = before._replace(is_graceful=is_graceful)
         tasks = [declaration_of(order)]
         app.session.call(lambda jobs: Declarer(jobs.port, str(is_graceful), tasks, None, print).declare())
         if not is_taken_over:

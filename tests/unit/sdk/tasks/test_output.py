@@ -371,7 +371,7 @@ def test_a_debounced_call_that_replaces_a_failed_attempt_withdraws_its_items(app
 
 
 def test_a_cancelled_job_keeps_its_items_and_adds_those_of_its_undoing(app, millpond_tasks):
-    @app.task(graceful_cancel=True)
+    @app.task
     def answer() -> None:
         emit("heading")
         try:
@@ -379,7 +379,8 @@ def test_a_cancelled_job_keeps_its_items_and_adds_those_of_its_undoing(app, mill
             current().wait("paid")
         except JobCancelled:
             emit("cancelled")
-            current().step("refund", emit, "refunded")
+            with current().undoing():
+                current().step("refund", emit, "refunded")
             raise
 
     job = answer.enqueue()

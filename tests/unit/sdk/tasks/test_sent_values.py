@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
@@ -14,8 +13,8 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from millpond.errors import InvalidArguments
-from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.errors import InvalidArguments, InvalidRecord
+from millpond.tasks import App, InvalidMessage, JobFailed, current
 from millpond.tasks._steps.changes import PARTS_MAX, Snapshot
 
 
@@ -145,9 +144,16 @@ def test_what_a_model_hides_does_not_travel_beside_its_json(app):
     @app.task
     def check(login: Login) -> None: ...
 
-    with pytest.warns(TaskWarning, match=r"\$\.password"):
-        prepared = check.prepare(Login(card="secret", password="secret", token="secret"))
-    assert b"secret" not in bytes(prepared)
+    with pytest.raises(InvalidArguments, match=r"\$\.password") as caught:
+        check.prepare(Login(card="secret", password="secret", token="secret"))
+    assert "secret" not in str(caught.value)
+
+    @app.task
+    def log_in() -> Login:
+        return Login(card="secret", password="secret", token="secret")
+
+    _, shape = log_in.signature.encode_result(log_in())
+    assert b"secret" not in bytes(shape)
 
 
 @dataclass
@@ -179,31 +185,43 @@ def test_the_result_of_a_step_keeps_its_class_under_that_of_its_base(app):
     assert seen == [fetch()] * 2
 
 
-@pytest.mark.parametrize(
-    ("line", "arrives", "text"),
-    [
-        ({"price": Decimal(25)}, {"price": "25"}, r"\$\.price`, Decimal arrives as str"),
-        ({"by_id": {1: 2}}, {"by_id": {"1": 2}}, "the keys arrive as str"),
-        ({"pet": Animal("Tom")}, {"pet": {"name": "Tom"}}, "Animal arrives as dict"),
-    ],
-)
-def test_a_value_under_any_arrives_as_json_with_one_warning_for_each_way(app, line, arrives, text):
-    seen = []
-
+@pytest.mark.parametrize("line", [{"price": Decimal(25)}, {"by_id": {1: 2}}, {"pet": Animal("Tom")}])
+def test_a_value_under_any_is_rejected_as_an_argument_or_message_and_kept_as_a_result(app, line):
     @app.task
     def body(given: dict[str, Any]) -> dict[str, Any]:
-        seen.extend([given, current().wait("go", dict[str, Any])])
+        with pytest.raises(InvalidMessage):
+            current().receive_message("line", dict[str, Any], channel="post")
         return line
 
-    with pytest.warns(TaskWarning, match=text) as caught:  # noqa: PT031 - they come from both sides
-        for job in [body.enqueue(line) for _ in range(2)]:
-            job.signal("go", line)
-            assert job.result() == arrives
-    assert seen == [arrives] * 4
-    assert len(caught) == 3
+    with pytest.raises(InvalidArguments):
+        body.enqueue(line)
+    job = body.enqueue({})
+    job.send_message("post", line)
+    assert job.result() == line
 
 
-def test_a_signal_that_its_reader_annotates_and_a_tuple_get_no_warning(app):
+def test_a_tuple_arrives_as_a_tuple(app):
+    @app.task
+    def body(first, second: dict[str, Any], *rest) -> str:
+        return repr((first, second, rest))
+
+    arguments = [(1, [2, (3,)]), (Decimal(1),)], {"size": (4, 5)}, (6,), [7]
+    assert body.enqueue(*arguments).result() == body(*arguments)
+    assert body.enqueue((1, 2), {}).result() == body((1, 2), {})
+
+
+def test_a_result_that_cannot_be_restored_fails_only_its_reader(app):
+    @dataclass
+    class Local:
+        name: str
+
+    job = app.task(name="local")(lambda: {"it": Local("a")}).enqueue()
+    with pytest.raises(InvalidRecord):
+        job.result()
+    assert (job.info().state, job.info().result) == ("done", {"it": {"name": "a"}})
+
+
+def test_a_signal_that_its_reader_annotates_arrives(app):
     @app.task
     def body():
         return 1, str(current().wait("go", dict[int, Decimal])[1] * 2)
@@ -213,24 +231,34 @@ def test_a_signal_that_its_reader_annotates_and_a_tuple_get_no_warning(app):
     assert job.result() == [1, "4"]
 
 
-def test_a_wait_is_told_that_it_reads_a_subclass_as_its_base(app):
+@pytest.mark.parametrize("wrong", [True, Dog("Rex")])
+@pytest.mark.parametrize("is_seen", [False, True])
+def test_a_signal_can_be_replaced_until_a_wait_accepts_it(app, millpond_tasks, wrong, is_seen):
     @app.task
     def body() -> str:
-        return current().wait("pet", Animal).name
+        pet = current().wait("pet", Animal)
+        current().sleep("nap", 600)
+        return pet.name
 
     job = body.enqueue()
-    job.signal("pet", Dog("Rex"))
-    with pytest.warns(TaskWarning, match="signal of step 'pet'.* Dog arrives as Animal"):
-        assert job.result() == "Rex"
+    job.signal("pet", wrong)
+    if is_seen:
+        millpond_tasks.drain()
+        assert job.info().waits_for == "release"
+    assert job.signal("pet", Animal("Tom"))
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert not job.signal("pet", Animal("Ann"))
+    assert job.result() == "Tom"
 
 
 def test_a_sender_is_told_of_a_lost_subclass_and_of_a_shape_without_room(app):
     @app.task
     def update(patches: list[Patch]) -> None: ...
 
-    with pytest.warns(TaskWarning, match="AdminPatch arrives as Patch"):
+    with pytest.raises(InvalidArguments, match="AdminPatch arrives as Patch"):
         update.prepare([AdminPatch()])
-    with pytest.warns(TaskWarning, match="too large"):
+    with pytest.raises(InvalidArguments, match="too large"):
         update.prepare([Patch(name="x" * 899_940)])
 
 
@@ -240,6 +268,10 @@ class Chat:
 
     def ask(self):
         self.turns[0]["role"] = "user"
+
+
+def capturing(history):
+    return lambda: remember("why?", history)
 
 
 def remember(question, history):
@@ -255,21 +287,48 @@ def remember(question, history):
         (lambda: partial({1}.add, 2), "self"),
         (lambda: partial([2, 1].sort), "self"),
         (lambda: partial(lambda pair: setattr(pair[1], "name", "Ann"), (1, Patch())), "pair"),
+        (lambda: partial(capturing([])), "history"),
     ],
 )
-def test_a_step_that_changes_an_argument_gets_one_warning(app, make, argument):
+def test_a_step_that_changes_an_argument_fails_the_job(app, make, argument):
     @app.task
     async def body() -> None:
         for turn in range(2):
             call = make()
             await current().astep(f"turn {turn}", call.func, *call.args, **call.keywords)
 
-    with pytest.warns(TaskWarning, match=f"step 'turn 0'.* argument '{argument}'") as caught:
-        body.enqueue().result()
-    assert len(caught) == 1
+    job = body.enqueue()
+    for _ in range(2):  # a retry must not skip the step
+        with pytest.raises(JobFailed, match=f"step 'turn 0'.* argument '{argument}'"):
+            job.result()
+        job.retry()
 
 
-def test_a_step_that_only_reads_or_writes_the_same_gets_none(app):
+@dataclass
+class Gateway:
+    calls: list[int] = field(default_factory=list)
+    _token: str = ""
+
+    def charge(self):
+        self.calls.append(1)
+
+    def log_in(self):
+        self._token = "new"
+
+
+GATEWAY = Gateway()
+
+
+def test_a_step_may_change_a_global_object_or_a_private_field(app):
+    @app.task(retries=0)
+    def body() -> None:
+        current().step("charge", GATEWAY.charge)
+        current().step("log in", Gateway().log_in)
+
+    body.enqueue().result()
+
+
+def test_a_step_that_only_reads_or_writes_the_same_runs(app):
     ring: list[Any] = [float("nan"), {"name": "Ann Lee"}]
     ring.append(ring)
 
@@ -293,44 +352,10 @@ def test_the_check_reads_a_bounded_number_of_parts_and_still_sees_a_length():
 
     rows, history = [Row(0) for _ in range(20 * PARTS_MAX)], []
     snapshot = Snapshot(partial(print, rows, history=history))
-    assert snapshot.change() is None
+    assert snapshot.change(print) is None
     assert 0 < len(reads) <= 2 * PARTS_MAX
     history.append("why?")
-    assert snapshot.change() == ("print", "history")
-
-
-@pytest.mark.parametrize("place", ["change", "result", "body", "function"])
-def test_as_an_error_a_warning_fails_the_job_at_once_and_is_no_failure_of_a_step(app, place):
-    ran = []
-
-    @app.task
-    def total(line: dict[str, Any]) -> None: ...
-
-    def work(history):
-        ran.append(1)
-        if place == "change":
-            history.append(1)
-        if place == "function":
-            total.enqueue({"price": Decimal(1)})
-
-    @app.task(retries=3)
-    def body() -> Any:
-        try:
-            current().using(retries=3).step("work", work, [])
-        except Exception:  # no such block may hide the warning
-            return None
-        if place == "body":
-            total.enqueue({"price": Decimal(1)})
-        return Decimal(1)
-
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", TaskWarning)
-        job = body.enqueue()
-        with pytest.raises(JobFailed, match="TaskWarning"):
-            job.result()
-    info = job.info()
-    assert (ran, info.attempts) == ([1], 1)
-    assert [step.state for step in info.steps] == ([] if place == "function" else ["done"])
+    assert snapshot.change(print) == "print has changed its argument 'history'"
 
 
 def test_a_field_that_is_loaded_in_a_step_is_no_change():
@@ -338,7 +363,7 @@ def test_a_field_that_is_loaded_in_a_step_is_no_change():
     del row.due
     snapshot = Snapshot(partial(print, row))
     row.due = 4
-    assert snapshot.change() is None
+    assert snapshot.change(print) is None
 
 
 class Size(StrEnum):
@@ -350,8 +375,7 @@ class Box(pydantic.BaseModel, use_enum_values=True):
     extra: dict[str, Any] = {}
 
 
-@pytest.mark.filterwarnings("error::millpond.tasks.TaskWarning")
-def test_a_model_that_asks_for_the_values_of_enums_gets_no_warning(app):
+def test_a_model_that_asks_for_the_values_of_enums_is_accepted(app):
     @app.task(retries=0)
     def pack(box: Box) -> str:
         return box.size
@@ -404,20 +428,20 @@ def test_an_argument_or_step_result_whose_union_would_lose_its_class_is_rejected
         body.enqueue().result()
 
 
-def test_a_wait_is_told_that_it_reads_a_signal_as_another_class(app):
+def test_a_wait_does_not_accept_a_signal_of_another_class(app):
     @app.task
     def body() -> str:
         return current().wait("verdict", Approved).by
 
     job = body.enqueue()
     job.signal("verdict", Rejected("Ann"))
-    with pytest.warns(TaskWarning, match="Rejected.*Approved"):
-        job.result()
+    with pytest.raises(JobFailed, match=r"Rejected.*Approved"):
+        job.result(timeout=7200)
 
 
 def test_a_sender_is_told_that_an_argument_arrives_as_another_class(app):
     @app.task
     def approve(verdict: Approved) -> None: ...
 
-    with pytest.warns(TaskWarning, match="Rejected.*Approved"):
+    with pytest.raises(InvalidArguments, match=r"Rejected.*Approved"):
         approve.prepare(Rejected("Ann"))

@@ -162,6 +162,7 @@ def test_a_release_can_add_remove_and_reorder_steps_and_a_misfit_waits_for_anoth
 
     @app.task
     def order() -> None:
+        current().patched(new="new")
         for name in names:
             current().step(name, ran.append, name)
         current().wait("go", kinds[0])
@@ -352,7 +353,7 @@ def test_branches_that_only_wait_for_each_other_are_not_waited_for(app, monkeypa
 
     async def nap(name, turn):
         async with turn:
-            await asyncio.wait_for(asyncio.gather(current().asleep(name, 60)), 60)
+            await asyncio.gather(current().asleep(name, 60))
 
     @app.task
     async def many() -> None:
@@ -426,9 +427,9 @@ def test_a_worker_that_has_missed_the_end_of_its_job_starts_no_child(app, millpo
 
 @pytest.mark.parametrize("has_waited", [False, True])
 def test_a_cancellation_reaches_the_children_without_a_worker(app, millpond_tasks, has_waited):
-    child = app.task(name="child")(lambda: current().wait("never"))
+    child = app.task(name="child", graceful_cancel=False)(lambda: current().wait("never"))
 
-    @app.task(retries=[3600])
+    @app.task(retries=[3600], graceful_cancel=False)
     def parent() -> None:
         try:
             current().call("child", child.later())
@@ -488,7 +489,7 @@ def test_a_worker_that_has_missed_a_cancel_and_a_retry_gives_way(app, millpond_t
         if where == paused and not current().message.token:
             message = port.messages["default", job.id]
             message.nack(0, "its lease is over")
-            job.cancel()
+            job.cancel(force=True)
             job.retry()
             message.is_cancelled = False  # nobody tells this worker
             millpond_tasks.drain()
@@ -514,7 +515,7 @@ def test_a_signal_that_a_retry_from_a_step_overtakes_wakes_the_job(app, millpond
     millpond_tasks.drain()
 
     async def go_back():
-        await job.acancel()
+        await job.acancel(force=True)
         await job.aretry(from_step="number")
         await port.work(lambda: False)
 
@@ -556,7 +557,7 @@ def test_a_slow_retry_from_a_step_drops_nothing_of_a_job_that_has_gone_on(app, m
     ran = []
     job = app.task(lambda: (current().step("charge", ran.append, 1), current().wait("go"))).enqueue()
     millpond_tasks.drain()
-    job.cancel()
+    job.cancel(force=True)
 
     async def go_on():
         await job.aretry()
@@ -662,7 +663,7 @@ def test_waits_for_signals_are_not_held_up_by_each_other_or_by_what_a_step_has_l
     @app.task(retries=0)
     async def both() -> list[int]:
         await current().astep("connect", connect)
-        waits = [asyncio.wait_for(current().await_signal(name), 60) for name in "ab"]
+        waits = [current().await_signal(name, timeout=60) for name in "ab"]
         try:
             return await next(iter(asyncio.as_completed([asyncio.gather(*waits)])))
         finally:

@@ -91,7 +91,7 @@ def test_a_parent_names_its_first_unfinished_children_and_why_they_wait(app, mil
     first = info.children[0]
     assert (first.task, first.called_in, first.waits_for) == ("part", "parts", "signal")
     assert first.why == app.job(first.id).info().why == "It waits for the signal 'go 1'."
-    job.cancel()
+    job.cancel(force=True)
     assert (job.info().children, job.info().unfinished_children) == ((), 0)
 
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
-from millpond.errors import InvalidConfig
-from millpond.tasks import App, TaskWarning
+from millpond.errors import InvalidArguments, InvalidConfig
+from millpond.tasks import App
 
 pytestmark = pytest.mark.usefixtures("millpond_tasks")
 
@@ -180,12 +180,13 @@ class Derived(Data):
     ("annotation", "sent"), [(Dict, NEW), (Data, Derived(7)), (list[Data], [Derived(7)])]
 )
 @pytest.mark.parametrize("unknown_fields", ["refuse", "ignore"])
-@pytest.mark.filterwarnings("always::millpond.tasks.TaskWarning")
-def test_a_field_that_the_callers_own_annotation_lacks_is_dropped(annotation, sent, unknown_fields, recwarn):
+def test_a_field_that_the_callers_own_annotation_lacks_is_rejected(annotation, sent, unknown_fields):
     @App("shop").task(unknown_fields=unknown_fields)
     def refund(what: annotation) -> bool:
         return "dry_run" in repr(what)
 
-    assert [refund.enqueue(sent).result() for _ in range(2)] == [False, False]
-    is_as_asked = annotation is Dict and unknown_fields == "ignore"  # the others also lose their class
-    assert [each.category for each in recwarn] == ([] if is_as_asked else [TaskWarning])
+    if annotation is Dict and unknown_fields == "ignore":  # the others also lose their class
+        assert refund.enqueue(sent).result() is False
+        return
+    with pytest.raises(InvalidArguments):
+        refund.enqueue(sent)

@@ -1,4 +1,4 @@
-"""A job that ends with unread messages runs again, or its worker says so."""
+"""A job that ends with unread messages runs again, or they are kept as failed jobs (rule J19)."""
 
 from contextlib import suppress
 from itertools import count
@@ -40,13 +40,21 @@ def test_a_message_during_the_last_step_gets_a_new_run(millpond_tasks, caplog):
 
 
 @pytest.mark.parametrize(("channel", "options"), [("chat", {}), ("chta", {"on_unread": "run_again"})])
-def test_a_job_that_is_done_with_unread_messages_names_their_channel(
-    millpond_tasks, caplog, channel, options
-):
+def test_an_unread_message_is_kept_and_its_job_is_done(millpond_tasks, channel, options):
     job, heard = chat_with([(channel, "wait")], **options)
     job.result()
-    assert heard == [("ann", "hello")]
-    assert f"is done with unread messages: 1 on {channel!r}" in caplog.text
+    millpond_tasks.drain()
+    (kept,) = App("chats").jobs(state="failed")
+    assert (heard, job.info().state) == ([("ann", "hello")], "done")
+    assert (kept.task, kept.state) == ("millpond.unread_message", "failed")
+    assert [kept.arguments[name] for name in ("job", "channel", "value")] == [job.id, channel, "wait"]
+
+
+def test_a_task_can_choose_to_drop_it(millpond_tasks, caplog):
+    job, _ = chat_with([("chat", "wait")], on_unread="warn")
+    job.result()
+    assert millpond_tasks.drain().failed == []
+    assert job.id in caplog.text
 
 
 def test_another_value_of_the_option_is_refused():

@@ -387,7 +387,8 @@ def _check_same_task(record: Record, own: Record) -> None:
 
 def check_same_work(record: Record, own: Record) -> None:
     """Raise InvalidRequest unless the stored batch does the work of the call that has planned `own`."""
-    if not record.has_same_jobs(own):
+    is_renamed = record.task != own.task  # the digest of the jobs covers the name
+    if not (is_renamed or record.has_same_jobs(own)):
         raise id_reused(f"batch {own.name!r}", "has other jobs")
     if record.is_cancelled and record.token != own.token:
         raise id_reused(f"batch {own.name!r}", "was cancelled")

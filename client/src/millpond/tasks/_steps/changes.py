@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
@@ -35,7 +35,7 @@ _SELF: Final = -1
 
 
 def _public_fields(kind: type) -> Collection[str]:
-    return [name for name in field_names(kind) if not name.startswith("_")]
+    return () if issubclass(kind, type) else [name for name in field_names(kind) if not name.startswith("_")]
 
 
 _fields_of: Final[Callable[[type], Collection[str]]] = lru_cache(maxsize=1000)(_public_fields)
@@ -69,13 +69,12 @@ class Snapshot:
 
     def change(self, body: object) -> str | None:
         """Describe a change since the snapshot, if there is one. `body` is the task's function."""
-        shared: set[int] | None = None
         for argument, value, length, parts in self._containers:
             length_now, parts_now = _contents(value, len(parts))
             if length_now == length and all(map(_is_same, parts, parts_now)):
                 continue
-            shared = shared or _outliving_pass(body, self._function)
-            if shared.isdisjoint((id(value), id(self.arguments[argument]))):
+            root = self.arguments[argument]
+            if not any(each is value or each is root for each in _outliving_pass(body, self._function)):
                 function = getattr(self._function, "__qualname__", type(self._function).__qualname__)
                 return f"{function} has changed its argument {_name_of(argument, self._function)!r}"
         return None
@@ -89,19 +88,22 @@ def _captured_by(function: Any) -> dict[str, object]:
     return captured
 
 
-def _outliving_pass(body: Any, function: object) -> set[int]:
-    """Return the ids of the global objects of both functions, of what the body captures, and of their
-    fields.
+def _outliving_pass(body: Any, function: object) -> Iterator[object]:
+    """Yield what the body captures, the global objects of both functions, the same for the functions among
+    those, and then the parts of all of them.
     """
-    body = inspect.unwrap(body)
-    values = list(_captured_by(body).values())
-    for each in (body, function):
-        values += list(getattr(each, "__globals__", {}).values())
-    return {id(part) for value in values for part in (value, *_fields_in(value))}
-
-
-def _fields_in(value: object) -> list[object]:
-    return _contents(value, PARTS_MAX)[1] if _fields_of(type(value)) else []
+    values: list[Any] = [inspect.unwrap(body), *getattr(function, "__globals__", {}).values()]
+    seen: set[int] = set()
+    for value in values:  # which grows
+        yield value
+        if type(value) is FunctionType and id(value) not in seen:
+            values += _captured_by(value).values()
+            values += [] if id(value.__globals__) in seen else list(value.__globals__.values())
+            seen |= {id(value), id(value.__globals__)}
+    for value in values:
+        with suppress(AttributeError):  # `vars` would load a lazy proxy
+            yield from list(object.__getattribute__(value, "__dict__").values())
+        yield from _contents(value, PARTS_MAX)[1]
 
 
 def _contents(value: Any, count: int) -> tuple[int, list[object]]:

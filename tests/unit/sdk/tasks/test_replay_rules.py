@@ -1,0 +1,284 @@
+"""A replay stops before it does anything different (rule J11), with the fixture's clock."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+
+import anyio
+import pytest
+
+from millpond.tasks import App, JobCancelled, JobFailed, Prepared, current
+
+DAY = 86_400
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("shop")
+
+
+@pytest.fixture
+def ran():
+    return []
+
+
+@pytest.fixture
+def deployed(app, millpond_tasks, ran):
+    """Returns a job that has waited for `go` with the steps `before`, and then met those `after`. A step's
+    function is named by the first letter of the step.
+    """
+
+    def function_of(name):
+        def function():
+            ran.append(name)
+
+        function.__qualname__ = name[0]
+        return function
+
+    def run(before, after, *patches, is_cancelled=False):
+        names, declared = before.split(), []
+
+        @app.task
+        def order() -> None:
+            for patch in declared:
+                current().patched(**patch)
+            try:
+                for name in names:
+                    if name == "go":
+                        current().wait("go")
+                    else:
+                        current().step(name, function_of(name))
+            except JobCancelled:
+                with current().undoing():
+                    current().step("undo", function_of("undo"))
+
+        job = order.enqueue()
+        millpond_tasks.drain()
+        names[:], declared[:] = after.split(), patches
+        job.cancel() if is_cancelled else job.signal("go")
+        millpond_tasks.drain()
+        return job.info()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "after", ["a pay go", "a new b go", "new a b go", "a b new go", "a b new", "a go b2", "b a2 go"]
+)
+def test_an_undeclared_change_stops_the_job_before_any_new_step(deployed, ran, after):
+    assert (deployed("a b go", after).waits_for, ran) == ("release", ["a", "b"])
+
+
+def test_the_error_shows_the_declaration(deployed):
+    assert "patched(old='b', new='pay')" in deployed("a b go", "a pay go").errors[-1].message
+
+
+@pytest.mark.parametrize(
+    ("after", "patches", "new"),
+    [
+        ("b a go z", [], ["z"]),
+        ("a go b z", [], ["z"]),
+        ("a go z", [], ["z"]),
+        ("a pay go z", [{"old": "b", "new": "pay"}], ["z"]),
+        ("x-a x-b go", [{"old": "*", "new": "x-*"}], []),
+        ("n1 n2 a b go", [{"new": "n*"}], ["n1", "n2"]),
+        ("a b z", [{"old": "go"}], ["z"]),
+        ("a go b2", [{"old": "b"}], ["b2"]),
+    ],
+)
+def test_a_declared_or_harmless_change_lets_the_job_finish(deployed, ran, after, patches, new):
+    assert (deployed("a b go", after, *patches).state, ran) == ("done", ["a", "b", *new])
+
+
+def test_an_added_step_hides_no_rename_behind_it(deployed, ran):
+    assert (deployed("a go", "new pay go", {"new": "new"}).waits_for, ran) == ("release", ["a", "new"])
+
+
+def test_a_cancelled_job_passes_an_added_step_to_undo_the_stored_ones(deployed, ran):
+    info = deployed("a go", "new a go", {"new": "new"}, is_cancelled=True)
+    assert (info.state, ran) == ("cancelled", ["a", "new", "undo"])
+
+
+@pytest.mark.parametrize("how", ["tasks", "nested tasks", "threads"])
+def test_a_retried_branch_goes_on_although_it_keeps_stored_ones_waiting(app, ran, how):
+    faults = [OSError()]
+
+    def first(item):
+        if item == 0 and faults:
+            raise faults.pop()
+
+    async def in_task(item, turns):
+        async with turns:
+            call = current().astep(f"first {item}", first, item)
+            await (call if how == "tasks" else asyncio.gather(call))
+            await current().astep(f"second {item}", ran.append, item)
+
+    async def tasks() -> None:
+        turns = asyncio.Semaphore(1)
+        for end in await asyncio.gather(*(in_task(item, turns) for item in range(3)), return_exceptions=True):
+            if end is not None:
+                raise end
+
+    def in_thread(job, item):
+        job.step(f"first {item}", first, item)
+        job.step(f"second {item}", ran.append, item)
+
+    def threads() -> None:
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(in_thread, current(), item) for item in range(3)]
+        for future in futures:
+            future.result()
+
+    job = app.task(retries=[1])(threads if how == "threads" else tasks).enqueue()
+    job.result()
+    assert (ran, [error.type for error in job.info().errors]) == ([1, 2, 0], ["OSError"])
+
+
+# --- sends outside steps ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def voucher(app, ran):
+    return app.task(name="voucher", keep=60)(lambda number=0: ran.append(number))
+
+
+SENDS = {
+    "job": lambda app, task: task.enqueue(),
+    "batch": lambda app, task: task.enqueue_many([()]),
+    "prepared": lambda app, task: app.send(task.prepare()),
+    "message": lambda app, task: (app.job(current().id).send_message("post"), task.using(id="v").enqueue()),
+}
+
+
+@pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
+@pytest.mark.parametrize("then", ["wait", "failing step"])
+def test_a_send_without_an_id_fails_the_job_before_it_is_repeated(
+    app, millpond_tasks, voucher, ran, *, send, then
+):
+    @app.task(retries=[1, 1])
+    def onboard() -> None:
+        send(app, voucher)
+        current().sleep("nap", 5) if then == "wait" else current().step("fail", int, "x")
+
+    with pytest.raises(JobFailed) as caught:
+        onboard.enqueue().result()
+    millpond_tasks.drain()
+    assert (caught.value.type, ran) == ("InvalidRequest", [0])
+
+
+def test_sends_in_steps_in_plain_tasks_and_after_the_last_wait_are_allowed(app, millpond_tasks, voucher, ran):
+    @app.task(retries=0)
+    def onboard() -> None:
+        current().step("send", lambda: voucher.enqueue(1).id)
+        app.send(Prepared.from_bytes(current().step("prepare", lambda: bytes(voucher.prepare(2)))))
+        current().sleep("nap", 5)
+        voucher.enqueue(3)
+        current().step("last", int)
+        current().continue_as(plain.later())
+
+    plain = app.task(name="plain")(lambda: voucher.enqueue(4).id)
+    onboard.enqueue().result()
+    millpond_tasks.drain()
+    assert ran == [1, 2, 3, 4]
+
+
+def test_a_job_with_an_id_is_sent_once_although_the_wait_outlasts_its_id(app, millpond_tasks, voucher, ran):
+    passes = count()
+
+    @app.task(retries=0)
+    def onboard() -> None:
+        voucher.using(id="welcome").enqueue(next(passes))
+        for week in range(2):
+            voucher.using(id="digest", debounce=1).enqueue(10 + week)
+            current().sleep(f"week {week}", 7 * DAY)
+
+    onboard.enqueue().result()
+    millpond_tasks.advance(DAY)
+    millpond_tasks.drain()
+    assert ran == [0, 10, 11]
+
+
+# --- timeouts and numbered names ----------------------------------------------------------------------------
+
+
+async def within_timeout(wait):
+    async with asyncio.timeout(60):
+        await wait
+
+
+async def within_scope(wait):
+    with anyio.fail_after(60):
+        await wait
+
+
+TIMEOUTS = {
+    "timeout": within_timeout,
+    "around gather": lambda wait: within_timeout(asyncio.gather(wait)),
+    "wait_for": lambda wait: asyncio.wait_for(wait, 60),
+    "wait": lambda wait: asyncio.wait([asyncio.create_task(wait)], timeout=60),
+    "anyio": within_scope,
+}
+
+
+@pytest.mark.parametrize("limited", TIMEOUTS.values(), ids=TIMEOUTS)
+def test_a_timeout_of_the_event_loop_around_a_wait_fails_the_job(app, limited):
+    @app.task
+    async def order() -> None:
+        with suppress(Exception):
+            await limited(current().await_signal("approved"))
+
+    with pytest.raises(JobFailed, match="timeout=") as caught:
+        order.enqueue().result()
+    assert caught.value.state == "failed"
+
+
+def test_a_timeout_around_a_step_with_retries_and_another_timer_beside_a_wait_are_allowed(app):
+    numbers = ["x", "7"]
+
+    @app.task(retries=0)
+    async def order() -> int:
+        async with asyncio.timeout(60):
+            number = await current().using(retries=[1]).astep("parse", lambda: int(numbers.pop(0)))
+        keepalive = asyncio.get_running_loop().call_later(60, print)
+        try:
+            await current().asleep("nap", 5)
+        finally:
+            keepalive.cancel()
+        return number
+
+    assert order.enqueue().result() == 7
+
+
+@pytest.mark.parametrize("how", ["in turn", "own names", "one branch", "at once", "one is late"])
+def test_concurrent_branches_cannot_share_a_numbered_name(app, how):
+    async def ask(name="model", after_s=0.0):
+        await asyncio.sleep(after_s)
+        await current().astep(current().numbered(name), int)
+
+    async def in_turn():
+        await asyncio.create_task(ask())
+        await ask()
+        await asyncio.gather(ask(), asyncio.sleep(0))
+
+    async def as_one():
+        with current().as_one_branch():
+            await in_turn()
+
+    @app.task
+    async def answer() -> None:
+        ways = {
+            "in turn": in_turn,
+            "own names": lambda: asyncio.gather(ask("ann"), ask("bob")),
+            "one branch": lambda: asyncio.gather(as_one()),
+            "at once": lambda: asyncio.gather(ask(), ask()),
+            "one is late": lambda: asyncio.gather(ask(), ask(after_s=0.05)),
+        }
+        await ways[how]()
+
+    job = answer.enqueue()
+    with suppress(JobFailed):
+        job.result()
+    assert job.info().state == ("failed" if how in ("at once", "one is late") else "done")
