@@ -15,7 +15,7 @@ def approve() -> str:
     return current().wait("approved", str)
 
 
-@app.task(graceful_cancel=True)
+@app.task(graceful_cancel="explicit")
 def chat(turns: int, heard: list[str]) -> list[str]:
     """Take one message in each run, and return them all. After a cancellation, wait for a signal."""
     job = current()

@@ -183,7 +183,7 @@ def chat(cli: Cli, name):
     with closing(App(name, bootstrap=cli.bootstrap, timeout=60)) as app:
         divisors = iter((0, 1))
 
-        @app.task(name="shop.chat", graceful_cancel=True)
+        @app.task(name="shop.chat")
         def chat(characters: int = 0) -> str:
             job = current()
             job.using(retries=[0.001]).step("flaky", lambda: 1 / next(divisors))

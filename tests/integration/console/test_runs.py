@@ -37,7 +37,7 @@ def app(cluster, name):
 def chat(app):
     """A task with a worker. It takes two messages, and waits for a signal when it is cancelled."""
 
-    @app.task(name="shop.chat", graceful_cancel=True)
+    @app.task(name="shop.chat")
     def chat() -> list[object]:
         try:
             return [current().receive_message(f"turn {turn}", channel=MARKUP) for turn in range(2)]

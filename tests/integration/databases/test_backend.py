@@ -12,10 +12,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
-from millpond.tasks._warnings import forget_warnings
 
 from millpond.django.framework import InvalidTask, TaskResultDoesNotExist
-from millpond.tasks import InvalidArguments, JobFailed, TaskWarning
+from millpond.tasks import InvalidArguments, JobFailed
 from tests.integration.databases.project import workers
 from tests.integration.databases.shop import tasks
 from tests.integration.databases.shop.models import Note
@@ -178,7 +177,7 @@ class TestInMemory:
         result.refresh()
         assert (result.status, result.errors[0].exception_class) == ("FAILED", JobFailed)
 
-    @pytest.mark.parametrize("backend", ["after_commit", "outbox"])
+    @pytest.mark.parametrize("backend", ["default", "after_commit", "outbox"])
     def test_a_backend_can_follow_transactions(self, backend, millpond_tasks):
         results = []
         for is_rolled_back in (True, False):
@@ -193,7 +192,7 @@ class TestInMemory:
         with pytest.raises(TaskResultDoesNotExist):
             lost.refresh()
 
-    @pytest.mark.parametrize("backend", ["after_commit", "outbox"])
+    @pytest.mark.parametrize("backend", ["default", "after_commit", "outbox"])
     def test_a_result_is_ready_inside_its_transaction_until_a_rollback(self, backend):
         with transaction.atomic():
             kept = echo.using(backend=backend).enqueue(1)
@@ -205,7 +204,7 @@ class TestInMemory:
             with pytest.raises(TaskResultDoesNotExist):
                 lost.refresh()
 
-    @pytest.mark.parametrize("backend", ["after_commit", "outbox"])
+    @pytest.mark.parametrize("backend", ["default", "after_commit", "outbox"])
     def test_a_duplicate_that_is_found_after_the_commit_has_the_others_result(self, backend, millpond_tasks):
         first = tasks.remind.enqueue(7, "first")
         with transaction.atomic():
@@ -254,11 +253,3 @@ def test_wrong_options_are_refused_where_they_are_given():
         "millpond.E002"
     ]
     assert checks.run_checks() == []
-
-
-def test_enqueueing_inside_a_transaction_that_the_backend_does_not_follow_warns_once():
-    forget_warnings()
-    with transaction.atomic():
-        with pytest.warns(TaskWarning, match='inside a transaction.*"outbox": "default"'):
-            echo.enqueue(1)
-        echo.enqueue(2)

@@ -1,6 +1,6 @@
 """The outbox for SQLAlchemy, with sessions and connections that are synchronous or not."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 from unittest.mock import call
 
@@ -10,8 +10,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
 from millpond.errors import InvalidConfig
-from millpond.sqlalchemy import _warn_once, add_outbox
-from millpond.tasks import App
+from millpond.sqlalchemy import add_outbox
+from millpond.tasks import App, JobFailed, current
 from tests.integration.databases import project  # noqa: F401 - it chooses the port of PostgreSQL
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until, until
@@ -225,12 +225,31 @@ def test_a_session_that_commits_in_two_phases_may_have_two_databases(shop, two):
     assert len(rows(shop) + rows(two)) == 1
 
 
-def test_a_second_database_without_an_outbox_is_warned_of(shop, two, caplog):
-    shop.app.outboxes.pop()
-    _warn_once.cache_clear()
-    with Session(shop.engine, binds={two.Base: two.engine}) as session, session.begin():
+def test_a_database_without_an_outbox_is_rejected(shop):
+    other = sa.create_engine("sqlite://")
+    orders = sa.Table("orders", sa.MetaData())
+    for session in (Session(other), Session(shop.engine, binds={orders: other})):
+        with session, pytest.raises(InvalidConfig):
+            shop.note.using(outbox=session).enqueue("ann")
+    other.dispose()
+    assert rows(shop) == []
+
+
+def test_a_transaction_may_be_in_a_step_but_not_around_one(shop, millpond_tasks):
+    def write(session):
         shop.note.using(outbox=session).enqueue("ann")
-    assert (len(rows(shop)), "several databases" in caplog.text) == (1, True)
+        session.commit()
+
+    @shop.app.task
+    def order(is_around: bool) -> None:
+        with Session(shop.engine) as session, session.begin() if is_around else nullcontext():
+            current().step("write", write, session)
+
+    order.enqueue(False).result()
+    with pytest.raises(JobFailed, match="transaction"):
+        order.enqueue(True).result()
+    millpond_tasks.drain()
+    assert shop.ran == ["ann"]
 
 
 def test_rows_that_a_routing_session_has_flushed_to_another_database_count(shop, two):

@@ -16,7 +16,7 @@ from tests.integration.databases.shop.tasks import app, count_notes, note, note_
 pytestmark = pytest.mark.usefixtures("database", "millpond_tasks")
 
 
-@pytest.fixture(params=[{"after_commit": True}, {"outbox": connection}], ids=["after_commit", "outbox"])
+@pytest.fixture(params=[{}, {"after_commit": True}, {"outbox": connection}], ids=["default", "after_commit", "outbox"])
 def following(request):
     return request.param
 
@@ -141,6 +141,7 @@ def test_what_could_not_be_followed_is_refused(options, words):
         note.using(**options)
 
 
+@pytest.mark.parametrize("following", [{"after_commit": True}, {"outbox": connection}])
 def test_a_continuation_cannot_have_a_transaction_of_its_own(following):
     with pytest.raises(InvalidConfig, match="for the calls that enqueue"):
         count_notes.using(**following).later()

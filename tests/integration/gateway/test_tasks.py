@@ -29,7 +29,7 @@ async def call(cluster, gateway: Gateway, name):
             logging.getLogger("shop").warning("dividing by %s", b)
             return a / b
 
-        @app.task(name="shop.chat", graceful_cancel=True)
+        @app.task(name="shop.chat")
         def chat(turns: int) -> list[str]:
             job = current()
             try:

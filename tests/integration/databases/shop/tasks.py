@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from contextlib import nullcontext
 
 from django.db import transaction
 from django.dispatch import receiver
@@ -60,6 +61,18 @@ async def note_failure_in_coroutine(failure):
 @app.task(unique="{text}")
 def note_once(text: str) -> str:
     return note(text)
+
+
+@app.task(unique="{text}")
+def approve(text: str) -> str:
+    current().emit(text)
+    return current().wait("answer", str)
+
+
+@app.task
+def note_in_transaction(where: str) -> str:
+    with transaction.atomic() if where == "around" else nullcontext():
+        return current().step("note", transaction.atomic(lambda: note(where)))
 
 
 @app.task

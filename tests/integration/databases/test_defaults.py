@@ -1,0 +1,182 @@
+"""Without any option, a job follows the Django transaction in which it is enqueued."""
+
+import io
+import unittest
+from unittest.mock import call
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import connection, transaction
+
+from millpond.django import transactions
+from millpond.errors import InvalidConfig, InvalidRequest
+from millpond.tasks import App, JobFailed, UnknownJob
+from tests.integration.databases.project import workers
+from tests.integration.databases.shop.models import notes
+from tests.integration.databases.shop.tasks import app, approve, echo, note, note_in_transaction
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+@pytest.fixture(params=["cluster", "millpond_tasks"])
+def anywhere(request):
+    """A cluster without workers, or the jobs in memory."""
+    request.getfixturevalue(request.param)
+
+
+def row_count():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM millpond_outbox")
+        return cursor.fetchone()[0]
+
+
+def in_test_case(test):
+    from django.test import TestCase  # noqa: PLC0415 - pytest would collect it
+
+    case = type("Case", (TestCase,), {"test": test})
+    result = unittest.TextTestRunner(io.StringIO()).run(unittest.TestSuite([case("test")]))
+    assert (result.testsRun, result.errors, result.failures) == (1, [], [])
+
+
+@pytest.mark.usefixtures("anywhere")
+@pytest.mark.parametrize(
+    "enqueue",
+    [
+        note.enqueue,
+        async_to_sync(note.aenqueue),
+        lambda text: note.enqueue_many([(text,)]).jobs[0],
+        lambda text: async_to_sync(note.aenqueue_many)([(text,)]).jobs[0],
+        echo.enqueue,
+    ],
+)
+def test_a_job_exists_right_after_the_commit_and_never_after_a_rollback(enqueue):
+    ids = []
+    for is_rolled_back in (True, False):
+        with transaction.atomic():
+            ids.append(enqueue("ann").id)
+            assert row_count() == 1
+            transaction.set_rollback(is_rolled_back)
+    assert row_count() == 0
+    assert app.job(ids[1]).cancel() == "cancelled"
+    with pytest.raises(UnknownJob):
+        app.job(ids[0]).info()
+
+
+@pytest.mark.usefixtures("anywhere")
+def test_a_job_can_be_sent_in_spite_of_a_transaction():
+    with transaction.atomic():
+        job = note.using(after_commit=False).enqueue("ann")
+        transaction.set_rollback(True)
+    assert job.cancel() == "cancelled"
+
+
+@pytest.mark.usefixtures("anywhere")
+def test_using_a_job_before_its_commit_raises():
+    with transaction.atomic():
+        job, batch = note.enqueue("ann"), note.enqueue_many([("bob",)])
+        uses = [job.result, job.info, job.cancel, job.output, lambda: job.signal("go"), batch.results]
+        for use in (*uses, batch.cancel, async_to_sync(job.aresult), async_to_sync(batch.aresults)):
+            with pytest.raises(InvalidRequest):
+                use()
+    assert [job.cancel(), batch.jobs[0].cancel()] == ["cancelled"] * 2
+
+
+def test_the_id_of_a_duplicate_leads_to_the_unique_job(cluster, tmp_path):
+    first, other = approve.enqueue("ann"), approve.enqueue("bob")
+    with transaction.atomic():
+        second, third = app.job(approve.enqueue("ann").id), app.job(approve.enqueue("bob").id)
+    assert second.id != first.id == second.info().id
+    assert third.cancel() == other.info().state == "cancelled"
+    assert second.signal("answer", "yes")
+    with workers(tmp_path):
+        assert [item.value for item in second.output(timeout=WAIT_SECONDS)] == ["ann"]
+        assert second.result(WAIT_SECONDS) == "yes"
+
+
+def test_a_worker_relays_what_the_caller_could_not_send(away, tmp_path, monkeypatch):
+    monkeypatch.setattr(transactions, "_paused_until", {})
+    with away(app), transaction.atomic():
+        job = note.enqueue("kept")
+    assert row_count() == 1
+    with workers(tmp_path):
+        assert job.result(WAIT_SECONDS) == "kept"
+        block_until(lambda: row_count() == 0)
+
+
+def test_a_job_that_a_relay_has_sent_first_is_still_new(millpond_tasks):
+    with transaction.atomic():
+        transaction.on_commit(millpond_tasks.drain)
+        job = note.enqueue("ann")
+    millpond_tasks.drain()
+    assert (job.is_new, notes()) == (True, ["ann"])
+
+
+def test_a_row_whose_id_was_used_for_other_work_becomes_a_failed_job(millpond_tasks):
+    note.using(id="one").enqueue("ann")
+    with transaction.atomic():
+        note.using(id="one").enqueue("ann")
+        note.using(id="one", keep_existing=True).enqueue("cyd")
+        note.using(id="one").enqueue("bob")
+    (failed,) = millpond_tasks.drain().failed
+    assert (failed.task, failed.arguments["arguments"]) == ("millpond.rejected_job", {"text": "bob"})
+    assert (notes(), row_count()) == (["ann"], 0)
+
+
+def test_djangos_test_case_has_its_jobs_in_memory(millpond_tasks):
+    def test(case):
+        assert note.enqueue("outside").result() == "outside"
+        for text in ("committed", "rolled back"):
+            with transaction.atomic():
+                jobs[text] = note.enqueue(text)
+                transaction.set_rollback(text == "rolled back")
+        assert jobs["committed"].result() == "committed"
+        with case.captureOnCommitCallbacks(execute=True), transaction.atomic():
+            note.enqueue("with hooks")
+        with transaction.atomic():
+            note.enqueue("waiting")
+        assert millpond_tasks.enqueued(note)[-2:] == [call("with hooks"), call("waiting")]
+        millpond_tasks.drain()
+        assert notes() == ["committed", "outside", "waiting", "with hooks"]
+
+    jobs = {}
+    in_test_case(test)
+
+
+def test_djangos_test_case_reaches_a_cluster_although_it_never_commits(cluster):
+    def test(_):
+        jobs = [note.enqueue("outside")]
+        with transaction.atomic():
+            jobs.append(note.enqueue("inside"))
+        assert [job.cancel() for job in jobs] == ["cancelled"] * 2
+
+    in_test_case(test)
+
+
+@pytest.mark.usefixtures("millpond_tasks")
+class TestErrors:
+    def test_a_missing_table_names_the_migration(self):
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("DROP TABLE millpond_outbox")
+            with pytest.raises(InvalidConfig, match=r"manage\.py migrate"):
+                note.enqueue("ann")
+            transaction.set_rollback(True)
+
+    def test_with_several_transactions_the_caller_chooses(self):
+        with transaction.atomic(), transaction.atomic("other"):
+            with pytest.raises(InvalidConfig):
+                note.enqueue("ann")
+            job = note.using(outbox="default").enqueue("bob")
+        assert job.result() == "bob"
+
+    def test_what_no_worker_would_relay_is_rejected(self):
+        with transaction.atomic("without_outbox"), pytest.raises(InvalidConfig, match="OUTBOXES"):
+            note.enqueue("ann")
+        with transaction.atomic(), pytest.raises(InvalidConfig, match=r"tasks\.py"):
+            App("unknown").task(name="plain")(lambda: None).enqueue()
+
+    def test_a_transaction_may_be_in_a_step_but_not_around_one(self):
+        assert note_in_transaction.enqueue("inside").result() == "inside"
+        with pytest.raises(JobFailed, match="transaction"):
+            note_in_transaction.enqueue("around").result()
+        assert notes() == ["inside"]
