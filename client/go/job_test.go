@@ -91,16 +91,22 @@ func testWaiting(s *scene, tasks *Tasks) {
 
 func testFinding(s *scene, tasks *Tasks) {
 	first := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 1}, JobID("é 1"), AtPriority(Low)))
-	again := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 2}, JobID("é 1")))
+	again := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 2}, JobID("é 1"), KeepExisting()))
 	var value int
 	s.ok(again.Result(s.ctx, &value))
 	equal(s.T, []any{first.IsNew, again.IsNew, again.ID, value}, []any{true, false, "é 1", 1})
 
 	plain := must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 1}, After(time.Hour)))
-	equal(s.T, must(tasks.Enqueue(s.ctx, "echo", map[string]any{"value": 2}, JobID(plain.ID))).IsNew, false)
+	same, other := map[string]any{"value": 1}, map[string]any{"value": 2}
 	for _, id := range []string{first.ID, plain.ID} {
-		s.is(errOf(tasks.Enqueue(s.ctx, "approve", nil, JobID(id))), ErrInvalidRequest)
+		equal(s.T, must(tasks.Enqueue(s.ctx, "echo", same, JobID(id))).IsNew, false)
+		equal(s.T, must(tasks.Enqueue(s.ctx, "echo", other, JobID(id), KeepExisting())).IsNew, false)
+		s.is(errOf(tasks.Enqueue(s.ctx, "echo", other, JobID(id))), ErrInvalidRequest)
+		s.is(errOf(tasks.Enqueue(s.ctx, "approve", nil, JobID(id), KeepExisting())), ErrInvalidRequest)
 	}
+	equal(s.T, must(plain.Cancel(s.ctx)), JobCancelled)
+	s.is(errOf(tasks.Enqueue(s.ctx, "echo", same, JobID(plain.ID))), ErrInvalidRequest)
+	equal(s.T, must(tasks.Enqueue(s.ctx, "echo", same, JobID(plain.ID), KeepExisting())).IsNew, false)
 
 	type line struct {
 		Price float64 `json:"price"`
@@ -159,9 +165,9 @@ func testChanging(s *scene, tasks *Tasks) {
 
 		equal(s.T, must(job.Retry(s.ctx)) != JobCancelled, true)
 		equal(s.T, must(job.Signal(s.ctx, "approved", "ann")), true)
-		equal(s.T, must(job.Signal(s.ctx, "approved", "bob")), false)
 		var approver string
 		s.ok(job.Result(s.ctx, &approver))
+		equal(s.T, must(job.Signal(s.ctx, "approved", "bob")), false)
 		equal(s.T, []any{approver, must(job.Cancel(s.ctx))}, []any{"ann", JobDone})
 		s.is(errOf(job.Retry(s.ctx)), ErrInvalidRequest)
 	}
@@ -271,7 +277,7 @@ func testRefusals(s *scene, tasks *Tasks) {
 	}
 	for _, options := range [][]SendOption{
 		{JobID("")}, {JobID("a\n")}, {Debounce(0)}, {Debounce(time.Second), After(time.Second)},
-		{JobID("a"), AtPriority("urgent")},
+		{JobID("a"), AtPriority("urgent")}, {KeepExisting()},
 	} {
 		s.is(errOf(tasks.Enqueue(s.ctx, "approve", nil, options...)), ErrInvalidRequest)
 	}

@@ -59,7 +59,7 @@ type answer struct {
 	Status json.RawMessage // "described"
 	// Mismatch says why the "accepted" job will not do the call's work.
 	Mismatch string
-	Counts bool            // "signalled"
+	Counts   bool // "signalled"
 	// LegacyCall is set if workers of an earlier SDK can run the signalled job.
 	LegacyCall json.RawMessage `json:"released_call"`
 

@@ -15,14 +15,15 @@ def approve() -> str:
     return current().wait("approved", str)
 
 
-@app.task(graceful_cancel="explicit")
+@app.task
 def chat(turns: int, heard: list[str]) -> list[str]:
     """Take one message in each run, and return them all. After a cancellation, wait for a signal."""
     job = current()
     try:
         heard = [*heard, job.receive_message("turn", str, channel="chat")]
     except JobCancelled:
-        job.wait("undone")
+        with job.undoing():
+            job.wait("undone")
         raise
     if len(heard) < turns:
         job.continue_as(chat.later(turns, heard))

@@ -13,6 +13,7 @@ from celery import group, version_info
 from celery.app.task import Context
 from kombu import Connection, Exchange, Producer, Queue
 
+from millpond.errors import InvalidConfig
 from tests.integration.celery.calls import result, task
 from tests.integration.celery.chord_bodies import bodies
 from tests.integration.celery.project import make_app
@@ -115,8 +116,10 @@ def test_a_prefix_keeps_tasks_bindings_and_results_apart(url):
     with app_of("staging:") as staging, app_of("production:") as production, app_of("") as plain:
         with staging.connection() as connection:
             Queue("celery", Exchange("orders"), "new")(connection.default_channel).declare()
-        for app in (staging, production):
-            app.send_task("mail", ["bound"], exchange="orders", routing_key="new", ignore_result=True)
+        route = {"exchange": "orders", "routing_key": "new", "ignore_result": True}
+        staging.send_task("mail", ["bound"], **route)
+        with pytest.raises(InvalidConfig, match="routing_key"):
+            production.send_task("mail", ["bound"], **route)
         production.send_task("mail", ["real"], ignore_result=True)
         assert [bodies(app) for app in (plain, staging, production)] == [[], ["bound"], ["real"]]
         production.backend.mark_as_done("id", 7)

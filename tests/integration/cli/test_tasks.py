@@ -164,8 +164,8 @@ def test_steps_are_shown_signalled_and_retried(cli: Cli, shop, name):
     job = shop[0].enqueue(1, 2)
     signal_it = "tasks", "signal", name, job.id, "--name", "approved", "--value"
     assert b"not JSON" in cli.run(*signal_it, "sales", status=2).stderr
+    cli.text(*signal_it, "1")
     assert cli.text(*signal_it, '"sales"') == f"{job.id} has the signal approved\n"
-    assert b"another value" in cli.run(*signal_it, "1", status=1).stderr
     assert cli.text("tasks", "show", name, job.id).split()[-4:] == [
         "approved",
         "signal",
@@ -181,7 +181,7 @@ def test_steps_are_shown_signalled_and_retried(cli: Cli, shop, name):
 def chat(cli: Cli, name):
     """A task with a worker. It has a step that fails once, and waits for a signal when it is cancelled."""
     with closing(App(name, bootstrap=cli.bootstrap, timeout=60)) as app:
-        divisors = iter((0, 1))
+        divisors = iter((0, 1, 1))
 
         @app.task(name="shop.chat")
         def chat(characters: int = 0) -> str:
@@ -192,7 +192,8 @@ def chat(cli: Cli, name):
             try:
                 return job.receive_message("answer", str, channel="chat")
             except JobCancelled:
-                job.wait("undone")
+                with job.undoing():
+                    job.wait("undone")
                 raise
 
         with working(app):
@@ -308,3 +309,38 @@ def test_the_status_has_counts_workers_and_the_last_outcome_of_a_periodic_task(c
         text = cli.text("tasks", "status", name)
         assert "no worker is running" in text
         assert "OSError: no mail server" in text
+
+
+def test_an_id_is_not_reused_for_other_work_unless_the_existing_job_is_kept(cli: Cli, chat, name):
+    job = chat.using(id="one", delay=3600).enqueue(1)
+    enqueue = "tasks", "enqueue", name, "shop.chat", "--id", "one", "--args"
+    assert cli.json(*enqueue, '{"characters": 1}') == [{"id": "one", "is_new": False}]
+    assert "--keep-existing" in cli.refusal(*enqueue, '{"characters": 2}')
+    cli.json(*enqueue, '{"characters": 2}', "--keep-existing")
+    assert job.info().arguments == {"characters": 1}
+
+
+def test_an_unread_message_is_resent_to_another_job(cli: Cli, chat, name):
+    first, second = chat.enqueue(), chat.enqueue()
+    first.send_message("other", "unread")
+    first.send_message("chat", "read")
+    assert first.result(50) == "read"
+    block_until(lambda: chat.app.jobs(state="failed"))
+    (kept,) = cli.json("tasks", "list", name, "--state", "failed")
+    resend = "tasks", "message", name, second.id
+    cli.run(*resend, status=2)
+    cli.refusal(*resend, "--from", first.id)
+    sent = cli.json(*resend, "--from", kept["id"], "--channel", "chat")
+    assert sent == [{"id": second.id, "channel": "chat", "is_new": True}]
+    assert second.result(50) == "unread"
+    assert cli.json("tasks", "list", name, "--state", "failed") == []
+
+
+def test_an_app_is_deleted_only_by_its_own_command(cli: Cli, shop, name):
+    shop[0].enqueue(1, 2)
+    assert "tasks delete" in cli.refusal("queue", "delete", f"tasks.{name}.queue-default")
+    assert "tasks delete" in cli.refusal("topic", "delete", f"tasks.{name}.state")
+    assert "--force" in cli.refusal("tasks", "delete", name)
+    assert f"tasks.{name}.state" in cli.json("tasks", "delete", name, "--force")[0]["deleted"]
+    assert f"tasks.{name}." not in cli.text("topic", "list")
+    cli.refusal("tasks", "delete", name)

@@ -42,7 +42,8 @@ def chat(app):
         try:
             return [current().receive_message(f"turn {turn}", channel=MARKUP) for turn in range(2)]
         except JobCancelled:
-            current().wait("undone")
+            with current().undoing():
+                current().wait("undone")
             raise
 
     with working(app):

@@ -16,7 +16,9 @@ from tests.integration.databases.shop.tasks import app, count_notes, note, note_
 pytestmark = pytest.mark.usefixtures("database", "millpond_tasks")
 
 
-@pytest.fixture(params=[{}, {"after_commit": True}, {"outbox": connection}], ids=["default", "after_commit", "outbox"])
+@pytest.fixture(
+    params=[{}, {"after_commit": True}, {"outbox": connection}], ids=["default", "after_commit", "outbox"]
+)
 def following(request):
     return request.param
 

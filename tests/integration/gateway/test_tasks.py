@@ -35,7 +35,8 @@ async def call(cluster, gateway: Gateway, name):
             try:
                 return [job.receive_message(f"turn {turn}", str, channel="chat") for turn in range(turns)]
             except JobCancelled:
-                job.wait("undone")
+                with job.undoing():
+                    job.wait("undone")
                 raise
 
         divisors = iter((0, 1))
@@ -164,9 +165,10 @@ async def test_steps_are_shown_signalled_and_retried(call):
     path = (
         "/jobs/" + (await call("POST", "/jobs", {"task": "shop.divide", "arguments": {"a": -1}})).json["id"]
     )
-    sent = [(await call("POST", f"{path}/signals", {"name": "b", "value": it})).json for it in (0, 0, 1)]
-    assert [each["counts"] for each in sent] == [True, True, False]
+    sent = [await call("POST", f"{path}/signals", {"name": "b", "value": 0})]
     job = (await call("GET", f"{path}?wait=25")).json
+    sent += [await call("POST", f"{path}/signals", {"name": "b", "value": it}) for it in (0, 1)]
+    assert [each.json["counts"] for each in sent] == [True, True, False]
     assert (job["state"], [(it["name"], it["result"]) for it in job["steps"]]) == ("failed", [("b", 0)])
     assert (await call("POST", f"{path}/signals", {"name": "late"})).status == 400
     assert (await call("POST", f"{path}/retry?from_step=other")).status == 400
@@ -266,3 +268,20 @@ async def test_a_large_value_can_be_read_and_not_sent(cluster, gateway, name):
             refused = await asyncio.to_thread(gateway.call, "POST", f"/v1/apps/{name}/jobs", new)
     assert shown["result"] == value
     assert "value_bytes_max" in str(refused.json)
+
+
+async def test_an_id_is_not_reused_for_other_work_unless_the_existing_job_is_kept(call):
+    async def status(a, **fields):
+        new = {"task": "shop.divide", "arguments": {"a": a}, "id": "one", "delay": 3600}
+        return (await call("POST", "/jobs", new | fields)).status
+
+    accepted = await status(1)
+    assert [await status(1), await status(2), await status(2, keep_existing=True)] == [
+        accepted,
+        400,
+        accepted,
+    ]
+    await call("POST", "/jobs/one/cancel")
+    assert [await status(1), await status(1, keep_existing=True)] == [400, accepted]
+    assert await status(1, id=None, keep_existing=True) == 400
+    assert (await call("GET", "/jobs/one")).json["arguments"]["a"] == 1

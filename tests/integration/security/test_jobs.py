@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from millpond import connect
-from millpond.errors import Forbidden
+from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App
 
 STATE, QUEUE = "tasks.shop.state", "tasks.shop.queue-default"
@@ -60,5 +60,6 @@ async def test_queue_operations_skip_rate_topics_that_the_caller_may_not_use(clu
         assert await admin.cancel_message(QUEUE, QUEUE, key=key)
         assert await admin.retry_now(QUEUE, QUEUE) == await admin.redrive(QUEUE, QUEUE) == 0
         assert await admin.purge(QUEUE, QUEUE) == 1
-        await admin.delete_queue(QUEUE, QUEUE)
+        with pytest.raises(InvalidRequest):
+            await admin.delete_queue(QUEUE, QUEUE)
         assert (await admin.describe_queue(rated, rated)).ready == 1

@@ -208,7 +208,7 @@ class JobOwners:
             is_of_app = topic.name.startswith(f"{app[1]}queue-") and is_queue_of_app(topic.name)
             if is_of_app and queue.name in queue.queues:
                 count += await self._queues.growth.count_unsettled(topic, queue.name)
-        without_message = encode_json(CountJobs("", Selection(("scheduled", "queued"))))
+        without_message = encode_json(CountJobs("any", Selection(("scheduled", "queued"))))
         for number in range(len(state.partitions)) if state.config.key_index else ():
             (encoded,) = decode_answers(await self._ask(Decide(state.topic_id, number, [without_message])))
             if not isinstance(answer := decode_answer(encoded), Counted):

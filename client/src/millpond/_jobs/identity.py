@@ -44,7 +44,7 @@ def id_reused(what: str, mismatch: str) -> InvalidRequest:
     """Return the error for a call whose work the existing job or batch will not do."""
     return InvalidRequest(
         reason=f"nothing was enqueued, because {what} exists and {mismatch}. Use a new id, or pass"
-        " keep_existing=True to get the existing one"
+        " keep_existing=True (--keep-existing) to get the existing one"
     )
 
 

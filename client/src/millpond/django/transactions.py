@@ -7,17 +7,18 @@ So its id resolves at once, and a worker only relays the jobs that the caller co
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import AsyncToSync, sync_to_async
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 
 from millpond.tasks import App, Prepared, Task, session
-from millpond.tasks._databases import django_transactions, is_of_test_case
+from millpond.tasks._databases import is_in_test_case, is_in_transaction
 from millpond.tasks.deferral import Deferred
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 
@@ -35,7 +36,8 @@ class _AtCommit:
 
     def __init__(self, jobs: Deferred, alias: str, send: Callable[[], object]) -> None:
         self.jobs = jobs
-        self._alias = alias
+        self._connection = connections[alias]
+        self._thread = threading.current_thread()
         self._send = send
         self.has_run = False
         """Whether the hook has run. Django's tests can run the hooks of a transaction that stays open, and
@@ -49,17 +51,19 @@ class _AtCommit:
         self._send()
 
     def _check(self) -> None:
-        if self._alias in django_transactions() and self in _waiting_hooks(self._alias):
+        # Other threads may wait for the commit, except for the one on which `async_to_sync` makes it wait.
+        blocked = getattr(getattr(AsyncToSync.executors, "current", None), "_work_thread", None)
+        is_own = self._thread in (threading.current_thread(), blocked)
+        if is_own and is_in_transaction(self._connection) and self in _waiting_hooks(self._connection):
             raise InvalidRequest(
                 reason=f"job {self.jobs.prepared[0].id} exists only once this transaction has committed."
-                " Use it"
-                f" after the `atomic` block or in `transaction.on_commit`, {_OR_NOW}"
+                f" Use it after the `atomic` block or in `transaction.on_commit`, {_OR_NOW}"
             )
 
 
-def _waiting_hooks(alias: str) -> list[_AtCommit]:
-    """Return the hooks that wait for this thread's commit. A rollback removes its hooks."""
-    hooks = [entry[1] for entry in connections[alias].run_on_commit]
+def _waiting_hooks(connection: Any) -> list[_AtCommit]:
+    """Return the hooks that wait for a connection's commit. A rollback removes its hooks."""
+    hooks = [entry[1] for entry in connection.run_on_commit]
     return [hook for hook in hooks if isinstance(hook, _AtCommit) and not hook.has_run]
 
 
@@ -85,7 +89,7 @@ class AfterCommit:
 
     def find(self, job_id: str) -> Prepared | None:
         """Return the job with this id if it waits for this thread's commit."""
-        waiting = (job for hook in _waiting_hooks(self.alias) for job in hook.jobs.prepared)
+        waiting = (job for hook in _waiting_hooks(connections[self.alias]) for job in hook.jobs.prepared)
         return next((job for job in waiting if job.id == job_id), None)
 
     async def aadd(self, jobs: Deferred) -> None:
@@ -115,7 +119,10 @@ class InOutbox:
         if not apps.is_installed("millpond.django"):
             reason = f'add "millpond.django" to INSTALLED_APPS and run `manage.py migrate`, {_OR_NOW}'
             raise InvalidConfig(key="outbox", reason=reason)
-        self.outbox.app.session.expect([self.outbox], at_commit=self._sends_at_commit)
+        lacks_hooks = is_in_test_case(
+            connections[self.alias]
+        )  # so the in-memory session sends in their place
+        self.outbox.app.session.expect([self.outbox], at_commit=self._sends_at_commit and lacks_hooks)
         rows = self.outbox.add(jobs.prepared)
         if connections[self.alias].in_atomic_block:
             send = partial(self._send, jobs, rows) if self._sends_at_commit else bool
@@ -150,9 +157,8 @@ def outbox_for(task: Task[Any, Any], aliases: list[str]) -> InOutbox | None:
     """
     from millpond.django.project import app  # noqa: PLC0415 - `after_commit` does not need it
 
-    is_in_test_case = any(map(is_of_test_case, connections[aliases[0]].atomic_blocks))
-    if is_in_test_case and session.in_tests is None:  # nothing commits, so no worker would see the row
-        return None
+    if is_in_test_case(connections[aliases[0]]) and session.in_tests is None:
+        return None  # nothing commits, so no worker would see the row
     if len(aliases) > 1:
         reason = (
             f"the databases {aliases} are all in a transaction; choose one with using(outbox=…), {_OR_NOW}"

@@ -14,16 +14,20 @@ def django_transactions() -> list[str]:
     conf, db = sys.modules.get("django.conf"), sys.modules.get("django.db")
     if conf is None or db is None or not conf.settings.configured:
         return []
-    return [each.alias for each in db.connections.all(initialized_only=True) if _is_in_transaction(each)]
+    return [each.alias for each in db.connections.all(initialized_only=True) if is_in_transaction(each)]
 
 
-def is_of_test_case(atomic_block: object) -> bool:
+def _is_of_test_case(atomic_block: object) -> bool:
     return getattr(atomic_block, "_from_testcase", False)
 
 
-def _is_in_transaction(connection: Any) -> bool:
+def is_in_test_case(connection: Any) -> bool:
+    return any(map(_is_of_test_case, connection.atomic_blocks))
+
+
+def is_in_transaction(connection: Any) -> bool:
     if connection.in_atomic_block:
-        return not all(map(is_of_test_case, connection.atomic_blocks))
+        return not all(map(_is_of_test_case, connection.atomic_blocks))
     return connection.connection is not None and not connection.autocommit
 
 

@@ -44,7 +44,7 @@ from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.companions import Priority
 from millpond.wire.durations import Duration
-from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob
+from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob, UnknownTopic
 
 if TYPE_CHECKING:
     from millpond.admin.demand import QueueDemand
@@ -242,12 +242,12 @@ class JobCalls:
     async def cancel(self, id: str, *, force: bool = False) -> State:  # noqa: A002 - as above
         """Cancel a job.
 
-        A job with `graceful_cancel` that has already started can be in any unfinished state until it has
-        undone its steps. It finishes as `done` if its last step was already running.
+        A job that has begun its steps can be in any unfinished state until it has undone them. It
+        finishes as `done` if its last step was already running.
 
         Args:
             id: The job's ID.
-            force: Whether to cancel a job with `graceful_cancel` without letting it undo its steps.
+            force: Whether to cancel the job without letting it undo its steps, which needs no worker.
 
         Returns:
             The resulting state: `"cancelled"`, or the final state that the job already had. It is `"running"`
@@ -765,9 +765,14 @@ class TaskAdmin(JobCalls):
         # The state goes last: without it, the app is no longer listed, and its queued jobs could still run.
         topics = [*(prefix + LANE + lane for lane in await self._port.lanes()), prefix + "state"]
         connection = self._client.connection
+        deleted = []
         for topic in topics:
-            await delete_topic(connection, topic, connection.deadline(None), discards_jobs=True)
-        return topics
+            with suppress(UnknownTopic):
+                await delete_topic(connection, topic, connection.deadline(None), discards_jobs=True)
+                deleted.append(topic)
+        if not deleted:
+            raise UnknownTopic(topic=topics[-1])
+        return deleted
 
     async def _resend(self, source: str, job: str, channel: str | None) -> tuple[str, bool]:
         """As in `JobCalls`, and then discard the leftover."""

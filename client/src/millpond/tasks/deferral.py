@@ -43,9 +43,10 @@ class Deferred:
         job. `is_stored`: an outbox may send them too.
         """
         sent = self._app.session.call(self._app.sending(self.prepared, is_stored=is_stored))
-        for job, enqueued in zip(self.jobs, sent, strict=True):
+        for job, prepared, enqueued in zip(self.jobs, self.prepared, sent, strict=True):
+            # A job with a generated id is this call's own, even if a relay has sent it first.
+            job.is_new = enqueued.is_new or (enqueued.id == prepared.id and not has_chosen_id(prepared))
             job.id = enqueued.id
-            job.is_new = enqueued.is_new
 
 
 class Deferral(Protocol):
@@ -58,6 +59,11 @@ class Deferral(Protocol):
 
     async def aadd(self, jobs: Deferred) -> None:
         """The same as `add`, in a coroutine."""
+
+
+def has_chosen_id(job: Prepared) -> bool:
+    """Whether the caller has named this job or its batch."""
+    return job.is_named or (job.batch is not None and bool(job.batch.name))
 
 
 def default_deferral(task: Task[Any, Any]) -> Deferral | None:

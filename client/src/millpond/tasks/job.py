@@ -608,6 +608,7 @@ class Batch(Generic[R]):
         Existing jobs that the batch matched through `unique=` are not cancelled. If the call raises an error,
         repeat it. In a coroutine, use `acancel`.
         """
+        self._check_commit()
         self._app.session.call(self._cancel)
 
     async def acancel(self) -> None:
@@ -616,6 +617,7 @@ class Batch(Generic[R]):
         Existing jobs that the batch matched through `unique=` are not cancelled. If the call raises an error,
         repeat it.
         """
+        self._check_commit()
         await self._app.session.acall(self._cancel)
 
     async def _count(self, jobs: Jobs) -> dict[str, int]:
@@ -625,9 +627,12 @@ class Batch(Generic[R]):
     async def _cancel(self, jobs: Jobs) -> None:
         await cancel_batch(jobs, self._record or await find_batch(jobs.port, self.id))
 
-    def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
+    def _check_commit(self) -> None:
         for job in self.jobs[:1]:
             job._check_commit()  # noqa: SLF001 - of this module
+
+    def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
+        self._check_commit()
         ids = [job.id for job in self.jobs]
         planned_ms = self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}

@@ -26,6 +26,7 @@ from millpond._background import Tasks
 from millpond._core.worker.messages import reason_of
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.leftovers import keep_rejected
+from millpond.tasks.deferral import has_chosen_id
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import InvalidRequest, MillpondError
@@ -226,7 +227,7 @@ async def _send_or_keep(app: App, job: Prepared, jobs: Jobs) -> None:
     try:
         await app.sending([job])(jobs)
     except InvalidRequest as error:
-        if not (job.is_named or (job.batch is not None and job.batch.name)):
+        if not has_chosen_id(job):
             raise
         await keep_rejected(jobs, job.call, error.reason)
 

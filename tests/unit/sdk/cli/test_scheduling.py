@@ -55,11 +55,12 @@ def test_an_interval_needs_an_id() -> None:
 
 @pytest.mark.parametrize(
     ("text", "meant"),
-    [("3", [3]), ("3x", 3), ("5, 1m,1h", [5, 60, 3600]), ("", []), ("0", 0), ("0s", [0]), ("0,0", [0, 0])],
+    [("3s", [3]), ("3x", 3), ("5, 1m,1h", [5, 60, 3600]), ("", []), ("0", 0), ("0s", [0]), ("0,0", [0, 0])],
 )
-def test_retries_are_waits_unless_they_are_0_or_end_in_x(
-    text: str, meant: object, capsys: pytest.CaptureFixture[str]
-) -> None:
-    option = click.Option(["--retries"])
-    assert retries_of(click.Context(click.Command("work")), option, text) == meant
-    assert ("one retry after" in capsys.readouterr().err) == (text == "3")
+def test_retries_are_waits_unless_they_are_0_or_end_in_x(text: str, meant: object) -> None:
+    assert retries_of(click.Context(click.Command("work")), click.Option(["--retries"]), text) == meant
+
+
+def test_a_bare_number_of_retries_is_rejected() -> None:
+    with pytest.raises(click.BadParameter, match=r"3x.*3s"):
+        retries_of(click.Context(click.Command("work")), click.Option(["--retries"]), "3")

@@ -585,7 +585,7 @@ def delete(common: CommonOptions, app: str, force: bool) -> None:
     async def work(client: Client) -> list[str]:
         from millpond.tasks import TaskAdmin  # noqa: PLC0415 - --help does not need it
 
-        async with TaskAdmin(client, await chosen_app(client, app, None)) as tasks:
+        async with TaskAdmin(client, app) as tasks:
             return await tasks.delete(force=force)
 
     topics = with_client(common, work)

@@ -40,7 +40,7 @@ function Cancel({ app, job, close }) {
   const done = ({ state }) => (ACTIONS[state].includes("cancel") ? "The job will be cancelled once it has stopped or has undone its steps." : `The job is ${state}.`);
   return html`<${Dialog} title="Cancel 1 job?" label="Cancel 1 job" close=${close} danger explicit submit=${send} done=${done}>
     <div class="question"><p class="reason">${job.task} ${job.id}</p><p>A pending job will not start. A running job will be asked to stop.</p></div>
-    <${Field} type="checkbox" name="force" label="Force" hint="Terminates a job that uses graceful_cancel without undoing its steps." />
+    <${Field} type="checkbox" name="force" label="Force" hint="Ends the job without undoing its steps. This needs no worker." />
   <//>`;
 }
 
