@@ -30,7 +30,7 @@ def test_a_function_gets_each_message_until_the_command_is_ended(cli: Cli, tmp_p
     (tmp_path / "jobs.py").write_text(HANDLER)
     topic = cli.topic()
     cli.run("produce", topic, stdin=b"one\nbad\ntwo\n")
-    words = ("work", topic, "jobs:handle", "--group", topic, "--retries", "0.01")
+    words = ("work", topic, "jobs:handle", "--group", topic, "--retries", "0.01s")
     with cli.start(*words, directory=tmp_path) as working:
         lines = sorted(working.stdout.readline() for _ in range(3))
         working.send_signal(signal.SIGTERM)
