@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -258,7 +259,7 @@ class StepCall:
             if check is not None:
                 check()
             try:
-                await self._pass_removed_calls()
+                await self._pass_removed_calls(known)
                 await branch.repeat_timeouts(self.name)
                 outcome = None
                 if known is not None and _is_repeated(known):
@@ -275,12 +276,14 @@ class StepCall:
 
     # --- outcomes of earlier passes ---------------------------------------------------------------------
 
-    async def _pass_removed_calls(self) -> None:
+    async def _pass_removed_calls(self, known: Entry | None) -> None:
         """Let no outcome wait for the turn of a removed call, and repeat the timeouts beside it."""
-        for name in self.stepper.path.take_removed():
-            if (entry := self._rules.history.steps.get(name)) is not None:
-                self.stepper.order.skip(entry.turn)
-            await self.branch.repeat_timeouts(name)
+        path = self.stepper.path
+        for entry in path.take_removed():
+            self.stepper.order.skip(entry.turn)
+        if not path.is_added(self.name):
+            for name in path.take_removed_expiries((known and known.turn) or math.inf):
+                await self.branch.repeat_timeouts(name)
 
     async def _repeat(self, known: Entry) -> Outcome:
         """Give the body a stored outcome again, in its turn."""
@@ -360,7 +363,7 @@ class StepCall:
             branch.raise_cancellation()
             is_added = stepper.path.is_added(self.name)
             if is_added and self.kind == "step" and stepper.skipped(stepper.path.position(branch.item)):
-                stepper.path.insertions.add(self.name)
+                stepper.order.insertions.add(self.name)
             else:
                 await branch.settle_timeouts()
             if self.name not in self._rules.history.steps and not is_added:
@@ -376,7 +379,7 @@ class StepCall:
                 await self._note_cancellation()
             raise
         finally:
-            stepper.path.insertions.discard(self.name)
+            stepper.order.insertions.discard(self.name)
 
     async def _keep_to_path(self) -> None:
         """Before a new step: wait for the stored calls that are ahead, or leave the job to another release.
@@ -429,7 +432,7 @@ class StepCall:
         insertion gets none, so that it comes before the stored outcomes in each pass.
         """
         self.stepper.has_news = True
-        insertions = self.stepper.path.insertions
+        insertions = self.stepper.order.insertions
         if not (self.name in insertions and entry.state == "done"):
             insertions.discard(self.name)
             self._turn = turn or self.stepper.order.claim_next()
@@ -590,7 +593,7 @@ class StepCall:
         """
         while True:
             if waiting is not None:
-                self.stepper.path.insertions.discard(self.name)
+                self.stepper.order.insertions.discard(self.name)
                 await self._until_over(partial(self._rules.wait_until_due, wanted=waiting))
             await self._prepare()
             if self._must_raise_job_cancelled:
@@ -660,7 +663,7 @@ class StepCall:
         stepper = self.stepper
         rules = self._rules
         branch = self.branch
-        if stepper.must_give_way and self.name not in stepper.path.insertions:  # all others wait for it
+        if stepper.must_give_way and self.name not in stepper.order.insertions:  # all others wait for it
             await branch.give_way()
         if rules.has_unstored_choice or rules.must_announce_steps:
             await branch.ask(rules.refresh)

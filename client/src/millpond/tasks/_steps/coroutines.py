@@ -189,7 +189,7 @@ class TaskBranch:
         async with self._on_loop.threads:
             self._stepper.check()
             # That may have changed during the wait for a thread.
-            if self._stepper.must_give_way and step.name not in self._stepper.path.insertions:
+            if self._stepper.must_give_way and step.name not in self._stepper.order.insertions:
                 await self.give_way()
             threads = self._stepper.environment.threads
             ran = await self._to_its_end(

@@ -57,6 +57,8 @@ class Order:
         """A place behind all stored outcomes and expiries, and before all new outcomes."""
         self.delivered = 0
         """The latest turn that the body has got."""
+        self.insertions: set[str] = set()
+        """The added functions that are running in front of stored calls. The replay stands still for them."""
         self._afters = {entry.after for entry in (*entries, *history.waits.values())}
         lone = {entry.turn for entry in entries if not entry.overlaps}
         self._confirmed = max(self._afters - lone, default=0)

@@ -49,9 +49,8 @@ class Path:
         """The turn of the outcome that any branch has got last."""
         self.held_calls = 0
         """How many new calls wait for stored ones."""
-        self.insertions: set[str] = set()
-        """The added functions that are running in front of stored calls. The replay stands still for them."""
         self._taken: set[str] = set()
+        """The removed calls whose expiries need no further repeat."""
         self._has_new_removal = False
 
     # --- declared changes -------------------------------------------------------------------------------
@@ -87,6 +86,8 @@ class Path:
                 return name
             if both is not None:  # a release without the declaration was cancelled before the step began
                 self.declare(name, "")
+                if old in history.expiries:  # both names have the expiry of the same timer
+                    self._taken.add(name)
             return old
         if name in history.steps:
             return name
@@ -98,13 +99,20 @@ class Path:
     def _is_removed(self, name: str) -> bool:
         return not self._removed.isdisjoint(self._declared_as(name))
 
-    def take_removed(self) -> list[str]:
-        """Return the stored calls that are declared as removed, each only once."""
+    def take_removed(self) -> list[Entry]:
+        """Return the stored calls that are declared as removed, if there is a new declaration."""
         if not self._has_new_removal:
             return []
         self._has_new_removal = False
-        history = self._rules.history
-        names = sorted(filter(self._is_removed, {*history.steps, *history.expiries} - self._taken))
+        return [entry for entry in list(self._rules.history.steps.values()) if self._is_removed(entry.name)]
+
+    def take_removed_expiries(self, turn: float) -> list[str]:
+        """Return each removed call once, if a timer has expired beside it before this turn."""
+        names = [
+            name
+            for name, expiries in (list(self._rules.history.expiries.items()) if self._removed else ())
+            if name not in self._taken and self._is_removed(name) and expiries[0].after < turn
+        ]
         self._taken.update(names)
         return names
 

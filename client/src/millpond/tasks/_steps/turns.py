@@ -185,7 +185,7 @@ class Turns:
         """
         stepper = self._stepper
         order = self._stepper.order
-        if stepper.path.insertions:
+        if order.insertions:
             self._gap_began_at = None
             await self._until_changed()
             return False
@@ -208,7 +208,7 @@ class Turns:
             else:
                 self._gap_wasted_s = waited_s
                 order.pass_over(awaited, rank)
-            if self._waiters[0] is not first or stepper.has_ended or stepper.path.insertions:
+            if self._waiters[0] is not first or stepper.has_ended or order.insertions:
                 return False
         if first.is_new and stepper.activity.checks:  # another wait may have ended before this one
             await self._until_changed()
