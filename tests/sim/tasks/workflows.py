@@ -31,7 +31,7 @@ UNDONE = "a job that is cancelled gracefully undoes its steps"
 AGAIN = "a retry runs only the children without a result"
 ORPHANS = "an ended job leaves no child running"
 RETRY_MS = 60_000
-"""By then, a call of `retry` has had its effect, however long it has stalled."""
+"""By then, a call of `retry` has had its effect, unless its caller is still stalling."""
 COUNT = 5
 
 
@@ -43,7 +43,7 @@ class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
         self.legacy_until_ms, self.has_legacy = 0, False
-        self.retries_end_ms = Counter()
+        self.retries_end_ms, self.retrying = Counter(), {}
         self.begun = set()
         """The jobs whose first function has begun, even if it has stored nothing."""
         self.cancelled, self.done_children = set(), set()
@@ -135,7 +135,7 @@ class Run(steps.Run):
 
         async def until_taken(sending):
             """A job that has ended may be retried, also by a call that began before it was cancelled."""
-            while ids[0] not in self.cancelled or self.world.clock.now_ms < self.retries_end_ms[ids[0]]:
+            while ids[0] not in self.cancelled or self.may_be_retried(ids[0]):
                 with suppress(InvalidRequest):
                     await sending()
                     return
@@ -185,11 +185,17 @@ class Run(steps.Run):
                 if job not in self.cancelled and self.statuses[job].phase == "failed":
                     self.world.start(self.retry(person := self.process(), job), person)
 
+    def may_be_retried(self, job):
+        is_under_way = any(it == job and not person.is_dead for person, it in self.retrying.items())
+        return is_under_way or self.world.clock.now_ms < self.retries_end_ms[job]
+
     async def retry(self, person, job):
+        self.retrying[person] = job
         self.retries_end_ms[job] = self.world.clock.now_ms + RETRY_MS
         with suppress(OperationTimeout, InvalidRequest):
             await person.jobs.retry(job)
             self.world.counts["retries of children"] += 1
+        del self.retrying[person]
 
     # --- the verdict ------------------------------------------------------------------------------------
 

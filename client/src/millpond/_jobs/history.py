@@ -103,7 +103,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
       their number.
     - `calls`: the digests of the step's children from `index` on.
     - `child`: the end of the child `index`.
-    - `sent`: a signal. With the `index` 1, it replaces one that no wait has accepted.
+    - `sent`: a signal. With `tries`, it replaces an earlier one, and can be replaced until it is accepted.
     - `drop`: the step and all later ones are dropped, and the generation after `index` begins.
     - `expired`: the job's expiry number `index`, which came after the turn `after`. Its kind is `sleep` for
       a pause.
@@ -260,7 +260,7 @@ class JobHistory:
                 return entry.index >= self.generation
             case "sent":
                 has_timed_out = known is not None and known.state == "timed_out"
-                return (entry.name not in self.signals or entry.index > 0) and not has_timed_out
+                return (entry.name not in self.signals or entry.tries > 0) and not has_timed_out
             case "child":
                 return entry.index not in self.children.get(entry.name, ())
             case "calls":

@@ -606,8 +606,10 @@ def signal(change: Change, command: Signal) -> Answer:
     change.partition.check_space(len(value), "follow-ups")
 
     steps.head.has_unshared_signal = True
-    sent = Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape, index=int(replaces))
-    steps.append([sent])
+    tries = int(replaces or legacy_call is None)  # a legacy worker would use the signal without a word
+    steps.append(
+        [Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape, tries=tries)]
+    )
     steps.save()
     status = woken(change, _with_steps(status, command.trace))
     if status != stored:

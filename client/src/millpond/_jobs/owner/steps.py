@@ -115,7 +115,7 @@ class SignalState(Struct, frozen=True, omit_defaults=True):
     until_ms: int | None = None
     digest: str = ""
     is_replaceable: bool = False
-    """Whether no wait has accepted the signal. That is unknown for one from before feature level 27."""
+    """Whether no wait has accepted the signal. That is unknown for one that an older worker can read."""
 
 
 class Group(Struct, omit_defaults=True):
@@ -311,7 +311,7 @@ class Steps:
         """
         signals = self._signals(entry.name)
         known = signals.get(entry.name)
-        replaces = entry.state == "sent" and entry.index > 0
+        replaces = entry.state == "sent" and entry.tries > 0
         is_decided = known is not None and known.state != "waiting" and not replaces
         if entry.state == "done":
             if known is None or not known.is_replaceable:
@@ -325,7 +325,7 @@ class Steps:
             # The first of a signal and its timeout counts, unless a legacy pass has gone on from a timeout.
             return False
         elif entry.state == "sent":
-            signals[entry.name] = SignalState("sent", digest=digest_of(entry.value), is_replaceable=True)
+            signals[entry.name] = SignalState("sent", digest=digest_of(entry.value), is_replaceable=replaces)
             self.head.signals += 1
             self.head.wakes += 1
         else:
