@@ -29,7 +29,7 @@ BUGS = {
     ),
     "a cancellation is not stored": (failures.Failures.bind, "self._rules.add(final_of(entry))", "pass"),
     "outcomes come in any order": (StepCall._deliver, "if entry.turn:", "if False:"),
-    "a choice is stored after its effect": (StepCall._prepare, "if rules.has_unstored_choice:", "if False:"),
+    "a choice is stored after its effect": (StepCall._prepare, "rules.has_unstored_choice or ", ""),
     "a failure that nobody has got is forgotten": (
         Pass.add,
         "self.pending.append(entry)",
@@ -66,7 +66,7 @@ DEPLOY_BUGS = {
         NEVER_STOPS, paths.Path._is_settled, " or self._is_removed(name)", ""
     ),
     "an added step comes after the stored outcomes": Mutant(
-        NEVER_STOPS, StepCall._get_anew, "stepper.path.insertions.add(self.name)", "pass"
+        NEVER_STOPS, StepCall._get_anew, "stepper.order.insertions.add(self.name)", "pass"
     ),
     "an added call moves its branch past the stored ones": Mutant(
         ONE_NAME, paths.Path.note_outcome, " and not self.is_added(outcome.name)", ""
@@ -93,6 +93,9 @@ def test_a_body_sees_the_same_without_the_private_names_of_asyncio(is_calm):
         pytest.param(340, id="a repeated word behind an added step"),
         pytest.param(1397, id="a timer of no length in a stall"),
         pytest.param(1478, id="a length between two roundings"),
+        pytest.param(74, id="an added step in a worker that stops"),
+        pytest.param(336, id="a renamed step that is cancelled before it is declared"),
+        pytest.param(444, id="a timeout beside a removed step, behind an added child"),
         pytest.param(2685, id="a stored loser of a race behind an added step"),
     ],
 )

@@ -57,7 +57,10 @@ MUTANTS = {
         judge.ENDS, batches.member_missing, "_expire(change, status, UNSENT)", "pass"
     ),
     "an outcome overwrites a final state": Mutant(
-        judge.ONE_END, running.finish, "if status.is_final:\n        return described(status)", "pass"
+        judge.ONE_END,
+        running.finish,
+        "if status.is_final:\n        return _with_unread(change, status)",
+        "pass",
     ),
     "a stored call makes a second job": Mutant(
         judge.ONE_END, starting._stands_for, "return not is_over or", "return False and"
@@ -143,7 +146,9 @@ CHAT_MUTANTS = {
     "a worker that dies loses unread messages": Mutant(
         chats.KEPT, running.begin, "return _with_unread(change, status)", "return described(status)"
     ),
-    "unread messages are dropped": Mutant(chats.KEPT, Attempts.finish, " and not answer.unread", ""),
+    "unread messages are dropped": Mutant(
+        chats.KEPT, Attempts._finish_by_owners, " and not answer.unread", ""
+    ),
 }
 
 WORKFLOW_MUTANTS = {
