@@ -96,6 +96,7 @@ def test_a_body_sees_the_same_without_the_private_names_of_asyncio(is_calm):
         pytest.param(74, id="an added step in a worker that stops"),
         pytest.param(336, id="a renamed step that is cancelled before it is declared"),
         pytest.param(444, id="a timeout beside a removed step, behind an added child"),
+        pytest.param(1244, id="a removed step that has raised JobCancelled"),
         pytest.param(2685, id="a stored loser of a race behind an added step"),
     ],
 )

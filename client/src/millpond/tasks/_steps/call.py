@@ -388,6 +388,8 @@ class StepCall:
         any branch, since the body has usually awaited them.
         """
         stepper = self.stepper
+        if self._must_raise_job_cancelled and stepper.path.is_at_removed_refusal():
+            return  # this call is refused in its place
         position = stepper.path.position(self.branch.item)
         if self.branch.is_body:
             if skipped := stepper.skipped_by_body(position, self.callee):

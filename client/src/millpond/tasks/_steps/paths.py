@@ -155,6 +155,16 @@ class Path:
     def _is_settled(self, name: str) -> bool:
         return name in self._rules.called or self._is_removed(name)
 
+    def is_at_removed_refusal(self) -> bool:
+        """Whether a removed call has raised JobCancelled, and all unreached calls have followed from that."""
+        stored = list(self._rules.history.steps.values()) if self._removed else []
+        first = min((it.after for it in stored if not self._is_settled(it.name)), default=0)
+        return any(
+            it.error is not None and it.error.type == "JobCancelled" and it.turn <= first
+            for it in stored
+            if self._is_removed(it.name)
+        )
+
     def why_stopped(self, name: str, skipped: Entry, position: int) -> str:
         """Say why a new step must not begin, and how to declare the change."""
         stored = sorted(self._rules.history.steps.values(), key=attrgetter("after"))
