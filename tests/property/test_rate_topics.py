@@ -17,7 +17,7 @@ from millpond._jobs.call import Options, TaskInfo, call_of
 from millpond.admin import Admin
 from millpond.admin.queues import new_webhook_secret
 from millpond.cli import leftovers
-from millpond.errors import GroupNotEmpty, InvalidRequest, QueueFull
+from millpond.errors import InvalidRequest, QueueFull
 from millpond.tasks import TaskAdmin
 from millpond_broker.queues import webhooks
 from tests.sim.cluster.script import play
@@ -156,13 +156,9 @@ async def pause_and_resume(client, queue):
 
 @row("delete_queue")
 async def delete(client, queue):
-    working = asyncio.create_task(delivered(client))
-    await asyncio.sleep(1)
-    with pytest.raises(GroupNotEmpty):
+    with pytest.raises(InvalidRequest):  # rule J20
         await client.admin.delete_queue(*queue)
-    await working
-    await client.admin.delete_queue(*queue)
-    assert await client.admin.list_queues(RATED) == []
+    assert set(await delivered(client)) == READY
 
 
 # --- settings -------------------------------------------------------------------------------------------
