@@ -85,7 +85,7 @@ def test_a_changing_prompt_stops_the_job_and_repeats_no_tool(millpond_tasks):
     assert (job.info().waits_for, runs) == ("release", {"passes": 2, "model": 4, "echo": 2})
 
 
-@pytest.mark.parametrize(("deps", "state"), [(None, "done"), ({"user": 7}, "done"), (object(), "retrying")])
+@pytest.mark.parametrize(("deps", "state"), [(None, "done"), ({"text": "7"}, "done"), (object(), "retrying")])
 def test_other_instructions_replay_a_run_unless_only_they_identify_it(millpond_tasks, deps, state):
     agent = echoing(runs := Counter())
 
@@ -234,7 +234,7 @@ def test_no_tool_starts_beside_a_stored_call_that_has_become_invalid(millpond_ta
     millpond_tasks.advance(20)
     millpond_tasks.drain()
     assert runs["flaky"] == 1
-    assert "skips that tool call or approval" in job.info().errors[-1].message
+    assert (job.info().waits_for, job.info().errors[-1].type) == ("release", "InvalidArguments")
 
 
 @pytest.mark.parametrize("place", ["prompt", "deps"])
@@ -298,7 +298,7 @@ def test_a_run_that_skips_a_stored_call_stops_until_the_deploy_is_rolled_back(
         job.signal(job.info().step, False)
     millpond_tasks.advance(20)
     millpond_tasks.drain()
-    assert "skips that tool call or approval" in job.info().errors[-1].message
+    assert (job.info().waits_for, job.info().errors[-1].type) == ("release", "InvalidArguments")
     is_deployed = False
     assert job.result() == "done"
     assert paid == before
@@ -387,7 +387,7 @@ async def test_a_hanging_tool_is_interrupted(tmp_path, cause):
         async with app.running(), asyncio.timeout(30):
             job = await ask.aenqueue()
             await started.wait()
-            await (job.acancel() if cause == "cancel" else job.aresult())
+            await (job.acancel(force=True) if cause == "cancel" else job.aresult())
             await interrupted.wait()
     finally:
         app.close()

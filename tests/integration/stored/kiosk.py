@@ -1,12 +1,14 @@
 """An app whose worker is killed inside timeouts and a refund.
 
-As a program, it is a worker that stays in the steps of `INTERRUPTED`: `kiosk.py BOOTSTRAP EFFECTS`.
+As a program, it is a worker of an earlier release that stays in the steps of `INTERRUPTED`:
+`kiosk.py BOOTSTRAP EFFECTS`. That worker has `graceful_cancel=True` in place of `undoing()`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -54,15 +56,16 @@ def declare(app: App, effects: Path, *, hanging: tuple[str, ...] = ()) -> dict[s
         try:
             await current().await_signal("never")
         except JobCancelled:
-            with current().undoing():
+            with nullcontext() if hanging else current().undoing():
                 await steps("restock", "refund", "apologise")
             raise
 
     async def ordered(order: Order) -> str:
         return repr(order)
 
+    options = {"graceful_cancel": True} if hanging else {}
     return {
-        body.__name__: app.task(name=body.__name__, retries=[0.01] * 5)(body)
+        body.__name__: app.task(name=body.__name__, retries=[0.01] * 5, **options)(body)
         for body in (in_time, expired, cancelled, ordered)
     }
 

@@ -156,12 +156,12 @@ def test_waiting_jobs_of_a_batch_are_cancelled_together(world, batch_id, monkeyp
 
 
 @in_memory
-def test_other_jobs_under_the_id_of_a_batch_are_not_dropped_in_silence(world, caplog):
+def test_other_jobs_under_the_id_of_a_batch_are_not_dropped_in_silence(world):
     named = shop(world)[0].using(id="january")
     named.enqueue_many(FIVE)
     assert not named.enqueue_many(FIVE).is_new
-    assert not caplog.text
-    assert len(named.enqueue_many(FIVE[1:])) == 5
-    assert "batch january exists with other jobs" in caplog.text
+    with pytest.raises(InvalidRequest):
+        named.enqueue_many(FIVE[1:])
+    assert len(named.using(keep_existing=True).enqueue_many(FIVE[1:])) == 5
     with pytest.raises(InvalidRequest, match="bill"):
         world.app.task(lambda number: number).using(id="january").enqueue_many(FIVE)

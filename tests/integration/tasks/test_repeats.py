@@ -91,13 +91,12 @@ def test_an_edit_replaces_a_job_that_waits_for_its_retry(world):
     assert (job.result(30), job.info().arguments) == (0.5, {"number": 2})
 
 
-@pytest.mark.parametrize("option", ["is_named", "is_stored"])
-def test_sending_removes_repeats_under_both_released_names_of_its_option(world, option):
+def test_sending_a_stored_job_removes_repeats(world):
     app = world.app
     prepared = app.task(lambda number: number).prepare(1)
 
     def is_new(*, removes_repeats):
-        (job,) = app.session.call(app.sending([prepared], **{option: removes_repeats}))
+        (job,) = app.session.call(app.sending([prepared], is_stored=removes_repeats))
         return job.is_new
 
     assert is_new(removes_repeats=True)

@@ -508,7 +508,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
     ),
     "queue_unattended": (
         "with a queue whose messages retention is going to delete",
-        "start a worker, or delete the queue: millpond queue delete TOPIC{b}",
+        "start a worker, or delete the queue: millpond queue delete TOPIC{b} (for an app: tasks delete APP)",
     ),
     "dead_letters_expire": (
         "with dead letters that retention is going to delete",

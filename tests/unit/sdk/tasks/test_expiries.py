@@ -387,7 +387,7 @@ def test_a_fallback_that_has_won_against_a_step_by_outside_work_wins_again(three
     assert three_passes(body)[0] == [False] * 3
 
 
-@pytest.mark.parametrize(("has_heartbeat", "seconds"), [(False, 0), (True, 1)])
+@pytest.mark.parametrize(("has_heartbeat", "seconds"), [(False, 0), (True, 0)])
 def test_a_step_that_a_deploy_adds_before_a_gather_does_not_slow_later_passes(
     three_passes, has_heartbeat, seconds
 ):

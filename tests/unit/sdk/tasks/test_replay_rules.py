@@ -282,3 +282,32 @@ def test_concurrent_branches_cannot_share_a_numbered_name(app, how):
     with suppress(JobFailed):
         job.result()
     assert job.info().state == ("failed" if how in ("at once", "one is late") else "done")
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_branches_may_reach_a_semaphore_in_another_order(app, millpond_tasks, ran, is_renamed):
+    passes, running, permits = [], [], asyncio.BoundedSemaphore(2)
+
+    async def mail(number):
+        running.append(number)
+        await asyncio.sleep(0)
+        ran.append((number, len(running)))
+        running.remove(number)
+
+    async def limited(number):
+        async with permits:
+            await current().astep(f"{'send' if is_renamed and passes[1:] else 'mail'} {number}", mail, number)
+            await current().asleep(f"rest {number}", 60)
+
+    @app.task
+    async def mail_all() -> None:
+        passes.append(1)
+        await asyncio.gather(*map(limited, range(6)[:: -1 if passes[1:] else 1]))
+
+    job = mail_all.enqueue()
+    for _ in range(2 if is_renamed else 5):
+        millpond_tasks.drain()
+        millpond_tasks.advance(60)
+    assert job.info().state == ("retrying" if is_renamed else "done")
+    assert sorted(number for number, _ in ran) == list(range(2 if is_renamed else 6))
+    assert max(at_once for _, at_once in ran) == permits._value == 2

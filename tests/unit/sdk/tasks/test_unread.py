@@ -42,9 +42,11 @@ def test_a_message_during_the_last_step_gets_a_new_run(millpond_tasks, caplog):
 @pytest.mark.parametrize(("channel", "options"), [("chat", {}), ("chta", {"on_unread": "run_again"})])
 def test_an_unread_message_is_kept_and_its_job_is_done(millpond_tasks, channel, options):
     job, heard = chat_with([(channel, "wait")], **options)
-    job.result()
-    millpond_tasks.drain()
-    (kept,) = App("chats").jobs(state="failed")
+    failed = []
+    for _ in range(3):  # each run waits a minute
+        failed += millpond_tasks.drain().failed
+        millpond_tasks.advance(60)
+    (kept,) = failed
     assert (heard, job.info().state) == ([("ann", "hello")], "done")
     assert (kept.task, kept.state) == ("millpond.unread_message", "failed")
     assert [kept.arguments[name] for name in ("job", "channel", "value")] == [job.id, channel, "wait"]

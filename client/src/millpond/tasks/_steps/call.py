@@ -110,7 +110,7 @@ class Branch(Protocol):
         """Whether this is the body's own thread or asyncio task."""
 
     def in_line(self) -> AbstractAsyncContextManager[object]:
-        """Surround the wait for stored calls, so that only one of many asyncio tasks polls."""
+        """Surround the wait for stored calls, and count the call as held. One of many asyncio tasks polls."""
 
     async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
         """Wait briefly, and say whether another branch may still make the `skipped` call."""
@@ -397,9 +397,9 @@ class StepCall:
             position = self._latest_turn
         if stepper.skipped(position) is None:
             return
-        with stepper.holding_call():
-            async with self.branch.in_line():
-                await self._let_others_catch_up(position)
+        async with self.branch.in_line():
+            await self._let_others_catch_up(position)
+        stepper.check()
         if stepper.must_give_way:
             await self.branch.give_way()
 

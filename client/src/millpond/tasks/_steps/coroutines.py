@@ -26,6 +26,7 @@ from millpond.tasks._rules.passes import Overtaken
 from millpond.tasks._steps import branches
 from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Function, Others, Ran, step_timeout
 from millpond.tasks._steps.expiries import Expiries
+from millpond.tasks._steps.permits import LEND_SECONDS, Loans, contended_by
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper
 from millpond.tasks._steps.suspension import Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
@@ -59,6 +60,8 @@ class OnLoop:
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.line = asyncio.Lock()
         """Held by the new call that waits for stored ones."""
+        self.contended: set[asyncio.Semaphore] = set()
+        """The semaphores whose permits such calls lend."""
         self.callers: set[asyncio.Task[Any]] = set()
         """The asyncio tasks that are running the coroutine of a step's function."""
 
@@ -117,6 +120,7 @@ class TaskBranch:
     """One call in the current asyncio task."""
 
     item = None
+    _loans: Loans
 
     def __init__(self, job: object, stepper: Stepper, hooks: Sequence[StepHook]) -> None:
         task = asyncio.current_task()
@@ -275,17 +279,28 @@ class TaskBranch:
     async def give_way(self) -> None:
         await self._on_loop.suspension.give_way()
 
-    def in_line(self) -> asyncio.Lock:
-        return self._on_loop.line
+    @asynccontextmanager
+    async def in_line(self) -> AsyncIterator[None]:
+        self._loans = Loans()
+        try:
+            self._loans.lend(self._on_loop.contended)
+            with self._stepper.holding_call():
+                async with self._on_loop.line:
+                    yield
+        finally:
+            with self._stepper.activity.waiting():
+                await self._loans.take_back()
 
-    async def pause_for_others(self, _skipped: Entry, _quiet_s: float) -> Others:
+    async def pause_for_others(self, _skipped: Entry, quiet_s: float) -> Others:
         await asyncio.sleep(CATCH_UP_POLL_SECONDS)
         await let_others_run()
         stepper = self._stepper
         if stepper.activity.active > stepper.path.held_calls:
             return "busy"
         busy = await branches.busy_branches(self._on_loop.job, stepper.environment.package)
-        if busy.beside_locks is not None:
+        if busy.any is not None and (busy.beside_locks is None or quiet_s > LEND_SECONDS):
+            self._on_loop.contended |= contended_by(self._on_loop.job)
+        if self._loans.lend(self._on_loop.contended) or busy.beside_locks is not None:
             return "busy"
         return "idle" if busy.any is None else "at locks"
 

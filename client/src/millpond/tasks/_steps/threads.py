@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
 from millpond._jobs.history import Cancellation, Entry
@@ -74,8 +74,10 @@ class ThreadBranch:
             stepper.has_threads = True
             self.item = stepper.failures.note_call_in_thread()
 
-    def in_line(self) -> nullcontext[None]:
-        return nullcontext()
+    @asynccontextmanager
+    async def in_line(self) -> AsyncIterator[None]:
+        with self._stepper.holding_call():
+            yield
 
     async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
         time.sleep(CATCH_UP_POLL_SECONDS)  # noqa: ASYNC251 - a thread blocks
