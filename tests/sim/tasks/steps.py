@@ -71,6 +71,8 @@ class Run:
         self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
         self.signals_of = defaultdict(list)
         """For each run: the values of the signal "approved", in the order in which they were stored."""
+        self.legacy_jobs = set()
+        """The jobs that have had a legacy pass, which keeps a signal's first value."""
         self.histories = {}
         """What the owner has stored, by run."""
         self.legacy_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
@@ -192,6 +194,7 @@ class Run:
         port, is_redelivery = jobs.port, job.delivery > 0
         if port.is_legacy:
             rules = port.rules.passes.Pass(job.message, job.attempt, port.new_id(), has_rival=is_redelivery)
+            self.legacy_jobs.add(job.message.id)
         else:
             rules = Pass(admission, job.attempt, is_redelivery=is_redelivery)
         self.world.counts["legacy passes" if port.is_legacy else "passes"] += 1
@@ -323,8 +326,12 @@ class Run:
                 await Sleep(0 if answered else 100)
 
     def is_replaced(self, status, value):
-        """Whether the job's result is a signal that the owner has stored after this one."""
+        """Whether the job's result is a signal that the owner has stored after this one, or the first one
+        if a legacy pass may have used that.
+        """
         sent = self.signals_of[run_of(status.call)]
+        if status.call.id in self.legacy_jobs and value in sent[1:] and sent[0] == bytes(status.result):
+            return True
         return value in sent and value != sent[-1] == bytes(status.result)
 
     def play(self):

@@ -606,10 +606,7 @@ def signal(change: Change, command: Signal) -> Answer:
     change.partition.check_space(len(value), "follow-ups")
 
     steps.head.has_unshared_signal = True
-    tries = int(replaces or legacy_call is None)  # a legacy worker would use the signal without a word
-    steps.append(
-        [Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape, tries=tries)]
-    )
+    steps.append([Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape, tries=1)])
     steps.save()
     status = woken(change, _with_steps(status, command.trace))
     if status != stored:

@@ -115,7 +115,7 @@ class SignalState(Struct, frozen=True, omit_defaults=True):
     until_ms: int | None = None
     digest: str = ""
     is_replaceable: bool = False
-    """Whether no wait has accepted the signal. That is unknown for one that an older worker can read."""
+    """Whether no wait has accepted the signal. That is unknown for one that an earlier release has stored."""
 
 
 class Group(Struct, omit_defaults=True):
