@@ -29,13 +29,13 @@ def app(brokers, name):
 
 
 @pytest.fixture
-async def client(brokers):
+async def caller(brokers):
     async with connect(brokers.bootstrap) as made:
         yield made
 
 
-async def topics_of(client, app):
-    return [it.name for it in await client.admin.list_topics() if it.name.startswith(f"tasks.{app.name}.")]
+async def topics_of(caller, app):
+    return [it.name for it in await caller.admin.list_topics() if it.name.startswith(f"tasks.{app.name}.")]
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ async def topics_of(client, app):
         ("waiting", {}),
     ],
 )
-async def test_an_app_with_an_unfinished_job_is_deleted_only_by_force(app, client, task, options):
+async def test_an_app_with_an_unfinished_job_is_deleted_only_by_force(app, caller, task, options):
     job = await app.tasks[task].using(**options).aenqueue()
     if task == "waiting":
 
@@ -60,23 +60,23 @@ async def test_an_app_with_an_unfinished_job_is_deleted_only_by_force(app, clien
             await until(is_waiting)
     if options != {"delay": 3600}:  # such a job has nothing in the state topic
         with pytest.raises(InvalidRequest):
-            await client.admin.delete_topic(f"tasks.{app.name}.state")
-    async with TaskAdmin(client, app.name) as tasks:
+            await caller.admin.delete_topic(f"tasks.{app.name}.state")
+    async with TaskAdmin(caller, app.name) as tasks:
         with pytest.raises(InvalidRequest):
             await tasks.delete()
         await job.ainfo()
         app.close()
         await tasks.delete(force=True)
-    assert await topics_of(client, app) == []
+    assert await topics_of(caller, app) == []
     new = await app.tasks[task].aenqueue()
-    async with TaskAdmin(client, app.name) as tasks:
+    async with TaskAdmin(caller, app.name) as tasks:
         assert [it.id for it in await tasks.jobs()] == [new.id]
 
 
 @pytest.mark.parametrize("is_whole_app", [True, False])
-async def test_finished_jobs_and_schedules_do_not_prevent_a_deletion(app, client, is_whole_app):
+async def test_finished_jobs_and_schedules_do_not_prevent_a_deletion(app, caller, is_whole_app):
     queue = f"tasks.{app.name}.queue-default"
-    async with TaskAdmin(client, app.name) as tasks:
+    async with TaskAdmin(caller, app.name) as tasks:
         async with app.running():
             for task in ("plain", "rated", "failing"):
                 batch = await app.tasks[task].aenqueue_many([()], errors="collect")
@@ -84,13 +84,27 @@ async def test_finished_jobs_and_schedules_do_not_prevent_a_deletion(app, client
             with pytest.raises(InvalidRequest):
                 await tasks.delete(force=True)
         with pytest.raises(InvalidRequest):
-            await client.admin.delete_queue(queue, queue)
+            await caller.admin.delete_queue(queue, queue)
         await (await app.tasks["plain"].using(delay=3600).aenqueue()).acancel()
         await (await app.tasks["plain"].aenqueue()).acancel()
         if not is_whole_app:
-            await client.admin.delete_topic(f"tasks.{app.name}.state")
+            await caller.admin.delete_topic(f"tasks.{app.name}.state")
         await tasks.delete()
-    assert await topics_of(client, app) == []
+    assert await topics_of(caller, app) == []
     await app.tasks["plain"].aenqueue()
-    async with TaskAdmin(client, app.name) as tasks:
+    async with TaskAdmin(caller, app.name) as tasks:
         assert await tasks.schedules() == []
+
+
+@pytest.mark.parametrize(
+    ("task", "options"),
+    [("plain", {}), ("plain", {"priority": "high"}), ("plain", {"id": "one"}), ("rated", {})],
+)
+async def test_the_topic_of_a_queue_is_deleted_only_without_jobs(app, caller, task, options):
+    job = await app.tasks[task].using(**options).aenqueue()
+    topic = min(it for it in await topics_of(caller, app) if ".queue-" in it)
+    with pytest.raises(InvalidRequest):
+        await caller.admin.delete_topic(topic)
+    assert await job.acancel() == "cancelled"
+    await caller.admin.delete_topic(topic)
+    assert topic not in await topics_of(caller, app)

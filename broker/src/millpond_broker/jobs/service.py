@@ -194,30 +194,30 @@ class JobOwners:
         return self._led[keys]
 
     async def check_deletable(self, name: str) -> None:
-        """Raise InvalidRequest if a topic is the state of an app with unfinished jobs (rule J20), and
+        """Raise InvalidRequest if a topic is an app's queue or state, and has unfinished jobs (rule J20), and
         BrokerNotReady if that cannot be told now. A standby and a restore replace such topics on purpose.
         """
         image = self._metadata.image
-        state = image.topics.get(image.topic_ids.get(name, b""))
+        doomed = image.topics.get(image.topic_ids.get(name, b""))
         app = _STATE_TOPIC.fullmatch(name)
-        if state is None or app is None or image.role.is_read_only or state.config.restoring:
+        if doomed is None or image.role.is_read_only or doomed.config.restoring:
             return
         count = 0
-        for topic in list(image.topics.values()):
+        for topic in [it for it in image.topics.values() if is_queue_of_app(it.name)]:
             queue = owner_of(image, topic)
-            is_of_app = topic.name.startswith(f"{app[1]}queue-") and is_queue_of_app(topic.name)
-            if is_of_app and queue.name in queue.queues:
+            is_of_app = app is not None and topic.name.startswith(f"{app[1]}queue-")
+            if (is_of_app or name == queue.name) and queue.name in queue.queues:
                 count += await self._queues.growth.count_unsettled(topic, queue.name)
         without_message = encode_json(CountJobs("any", Selection(("scheduled", "queued"))))
-        for number in range(len(state.partitions)) if state.config.key_index else ():
-            (encoded,) = decode_answers(await self._ask(Decide(state.topic_id, number, [without_message])))
+        for number in range(len(doomed.partitions)) if app and doomed.config.key_index else ():
+            (encoded,) = decode_answers(await self._ask(Decide(doomed.topic_id, number, [without_message])))
             if not isinstance(answer := decode_answer(encoded), Counted):
                 raise BrokerNotReady(reason=f"the jobs in {name!r} are still being counted")
             count += sum(answer.counts.values())
         if count:
             raise InvalidRequest(
-                reason=f"{name!r} has the state of an app with {count:,} unfinished jobs. To remove the app"
-                " with all its topics, use `millpond tasks delete`"
+                reason=f"deleting {name!r} would lose {count:,} unfinished jobs. Let them finish or cancel"
+                " them, or remove the app with all its topics with `millpond tasks delete`"
             )
 
     # --- requests of owners -----------------------------------------------------------------------------

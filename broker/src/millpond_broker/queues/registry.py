@@ -197,8 +197,7 @@ class QueueRegistry:
         if is_task_queue and not (image.role.is_read_only or topic.config.restoring):  # rule J20
             raise InvalidRequest(
                 reason=f"{name!r} is a queue of tasks, so its finished and purged jobs would run again."
-                " Discard its jobs with `millpond queue purge`, remove it with `millpond topic delete`, or"
-                " remove an app with `millpond tasks delete`"
+                " Discard its jobs with `millpond queue purge`, or remove an app with `millpond tasks delete`"
             )
         # The topic, and those of its companions that share its queue.
         topic_ids = [topic_id for topic_id in image.topics if queue_topic(image, topic_id, group) is topic]

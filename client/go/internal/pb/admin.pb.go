@@ -258,7 +258,7 @@ func (x *TopicResponse) GetVersion() int64 {
 type DeleteTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Delete an app's state topic even if the app has unfinished jobs.
+	// Delete an app's state or queue topic even if it has unfinished jobs.
 	DiscardJobs   bool `protobuf:"varint,2,opt,name=discard_jobs,json=discardJobs,proto3" json:"discard_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

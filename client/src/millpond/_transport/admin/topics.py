@@ -151,7 +151,7 @@ async def _topic_once_in_view(
 async def delete_topic(
     connection: Connection, name: str, deadline: Deadline, *, discards_jobs: bool = False
 ) -> None:
-    """Delete a topic. `discards_jobs`: even if it is the state of an app that has unfinished jobs."""
+    """Delete a topic. `discards_jobs`: even if it is an app's queue or state, with unfinished jobs."""
     request = admin_pb2.DeleteTopicRequest(name=name, discard_jobs=discards_jobs)
     unanswered: list[str] = []
     try:
