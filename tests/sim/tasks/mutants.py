@@ -142,7 +142,9 @@ FAILING_STEP_MUTANTS = {
     ),
 }
 CHAT_MUTANTS = {
-    "a chat ends with an unread message": Mutant(chats.READ, running.finish, "if unread and", "if False and"),
+    "a chat ends with an unread message": Mutant(
+        chats.READ, running.finish, "if steps.head.unread and", "if False and"
+    ),
     "a worker that dies loses unread messages": Mutant(
         chats.KEPT, running.begin, "return _with_unread(change, status)", "return described(status)"
     ),

@@ -7,7 +7,7 @@ and continues as a new run with the messages so far (rules J6 and J12 to J14). I
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import closing, suppress
 
 from msgspec import Raw, json
@@ -18,6 +18,7 @@ from millpond._jobs.history import Entry, Raised
 from millpond._jobs.owner.commands import Declare
 from millpond.errors import InvalidRequest, OperationTimeout
 from millpond.tasks._rules.attempts import AttemptOutcome, NextRun
+from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
 from millpond.tasks._rules.owner_client import ask_all, read_history
 from tests.sim.runner import Report
 from tests.sim.tasks import steps
@@ -30,6 +31,7 @@ KEPT = "a new run keeps the job's key and its unused signals"
 UNDONE = "a job that is cancelled gracefully undoes its steps"
 AGAIN = "a retry runs only the children without a result"
 ORPHANS = "an ended job leaves no child running"
+LEFT = "a job that has undone its steps has handed over each message that it has not read"
 RETRY_MS = 60_000
 """By then, a call of `retry` has had its effect, unless its caller is still stalling."""
 COUNT = 5
@@ -44,6 +46,7 @@ class Run(steps.Run):
         super().__init__(world)
         self.legacy_until_ms, self.has_legacy = 0, False
         self.retries_end_ms, self.retrying = Counter(), {}
+        self.accepted = defaultdict(set)
         self.begun = set()
         """The jobs whose first function has begun, even if it has stored nothing."""
         self.cancelled, self.done_children = set(), set()
@@ -128,7 +131,12 @@ class Run(steps.Run):
 
         async def send(jobs, number):
             options = {"channel": "chat", "value": b"%d" % number, "idempotency_key": str(number)}
-            await until_taken(lambda: jobs.send_message(ids[0], request=jobs.port.new_id(), **options))
+
+            async def sending():
+                await jobs.send_message(ids[0], request=jobs.port.new_id(), **options)
+                self.accepted[ids[0]].add(number)
+
+            await until_taken(sending)
 
         async def signal(jobs):
             await until_taken(lambda: jobs.signal(ids[0], name="last", value=b"0"))
@@ -207,6 +215,12 @@ class Run(steps.Run):
         further = (it for it in self.statuses.values() if it.call.id not in self.jobs and not it.is_final)
         return own.phase == "failed" and any(it.call.key == own.call.key for it in further)
 
+    def _kept_of(self, job):
+        calls = (it.call for it in self.statuses.values() if it.call.task == UNREAD_MESSAGE)
+        kept = {it["value"] for call in calls if (it := json.decode(call.arguments))["job"] == job}
+        self.world.counts["kept messages"] += len(kept)
+        return kept
+
     async def check(self):
         for job in self.jobs:
             status = self.statuses[job]
@@ -221,6 +235,10 @@ class Run(steps.Run):
             has_charged = "charge" in history.steps or history.generation > 0 or job in self.begun
             if status.phase == "cancelled" and has_charged and job not in self.uncovered:
                 require("refund" in history.steps, UNDONE, job)
+            if status.phase == "cancelled" and "refund" in history.steps:
+                read = [json.decode(it.value) for it in history.steps.values() if _is_read_message(it)]
+                left = self.accepted[job] - {*heard, *read} - self._kept_of(job)
+                require(not left and not history.unread_messages, LEFT, job, left)
         old_ms = self.world.clock.now_ms - 60_000
         children = [it for it in self.statuses.values() if it.call.task == "child"]
         require(all(it.is_final for it in children if it.call.enqueued_ms < old_ms), ORPHANS)
@@ -237,6 +255,10 @@ class Run(steps.Run):
         require(len({self.statuses[job].call.key for job in self.jobs}) == len(self.jobs), KEPT)
         world.start(self.check())
         world.run(1000)
+
+
+def _is_read_message(entry):
+    return (entry.kind, entry.state) == ("message", "done")
 
 
 def report_of(seed, trace=None):

@@ -217,6 +217,12 @@ class ListJobs(_Command, frozen=True):
 # --- of workers -----------------------------------------------------------------------------------------
 
 
+class HandOver(_Command, frozen=True):
+    """Remove a cancelled job's unread message, which has become a leftover (rule J19)."""
+
+    number: int
+
+
 class Declare(_Command, frozen=True):
     """Name all tasks that have `graceful_cancel` (rule J13). `job` is any id that is of the partition."""
 
@@ -404,7 +410,7 @@ class MemberEnded(_Command, frozen=True):
 
 Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
-OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish
+OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish | HandOver
 OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
 Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 
@@ -472,7 +478,7 @@ class Described(_Answer, frozen=True):
 
     status: Status
     unread: dict[str, int] | None = None
-    """For a worker whose job is done: how many messages are unread in each channel."""
+    """For a worker whose job is done or cancelled: how many messages are unread in each channel."""
 
 
 class Signalled(_Answer, frozen=True):

@@ -470,6 +470,7 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Signal: running.signal,
     c.Message: running.message,
     c.Peek: running.peek,
+    c.HandOver: running.hand_over,
     c.Finish: running.finish,
     c.Declare: finalizing.declare,
     c.Cancel: finalizing.cancel,

@@ -37,6 +37,7 @@ from millpond._jobs.owner.commands import (
     Emit,
     Finish,
     Free,
+    HandOver,
     Import,
     Later,
     MemberEnded,
@@ -191,7 +192,7 @@ def begin(change: Change, command: Begin) -> Answer:
     # A repeat of the command may come while the body runs, and must not end the job.
     is_repeat = status.holder_id == delivery.id
     if not is_repeat and (final := _ended_before_start(change, status, command)):
-        return described(end(change, final))
+        return _with_unread(change, end(change, final))
 
     # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
     was_graceful = owned_of(status).is_graceful
@@ -208,8 +209,8 @@ def begin(change: Change, command: Begin) -> Answer:
 
 
 def _with_unread(change: Change, status: Status) -> Answer:
-    """Describe a job for its worker, which keeps a done job's unread messages before it acknowledges."""
-    if status.phase != "done" or not status.has_steps:
+    """Describe a job for its worker, which keeps the unread messages before it acknowledges (rule J19)."""
+    if status.phase not in ("done", "cancelled") or not status.has_steps:
         return described(status)
     return replace(described(status), unread=Channels(Steps.of(change, status)).count_unread())
 
@@ -540,10 +541,13 @@ def message(change: Change, command: Message) -> Answer:
         return earlier
     if status.is_final:
         raise InvalidRequest(reason=f"the message comes too late: job {command.job} is {View(status).state}")
+    is_awaited = status.call.pause is not None and command.channel in status.call.pause.channels
+    # A running clean-up may have asked for this message, and be about to wait for it.
+    if status.is_undoing and not (is_awaited or status.has_begun):
+        raise InvalidRequest(reason=f"the message comes too late: job {command.job} is being cancelled")
     change.require("send", status.call)
     change.partition.check_room()
     change.partition.check_space(len(command.value), "follow-ups")
-    is_awaited = status.call.pause is not None and command.channel in status.call.pause.channels
     channels.add(command, change.now_ms, is_awaited=is_awaited)
     steps.head.wakes += 1
     steps.save()
@@ -563,6 +567,17 @@ def peek(change: Change, command: Peek) -> Answer:
         return Peeked(change.now_ms)
     channels = Channels(Steps.of(change, status))
     return Peeked(change.now_ms, channels.peek(command.channel, command.after))
+
+
+def hand_over(change: Change, command: HandOver) -> Answer:
+    """Remove a message that is kept as a leftover, so that a retry of the job does not read it too."""
+    status = load(change, command.job)
+    if status is not None and status.phase == "cancelled" and status.has_steps:
+        change.require("consume", status.call)
+        steps = Steps.of(change, status)
+        Channels(steps).take(command.number)
+        steps.save()
+    return Done()
 
 
 def signal(change: Change, command: Signal) -> Answer:
@@ -668,21 +683,19 @@ def finish(change: Change, command: Finish) -> Answer:
     change.partition.check_space(len(status.call.arguments) + len(outcome.result), "results")
     if outcome.entries:
         status = _appended(change, status, outcome.entries, delivery)
-    unread = None
     if outcome.kind == "done":
         status = output.withdraw_strays(change, status, delivery.id)
         if status.has_steps:
             steps = Steps.of(change, status)
-            unread = Channels(steps).count_unread()
             is_cancelled = status.is_cancel_requested or status.is_undoing
-            if unread and outcome.runs_again and not is_cancelled:
+            if steps.head.unread and outcome.runs_again and not is_cancelled:
                 again = replace(status.call, due_ms=None, expires_ms=None)
                 _begin_run(change, status, steps, again, (), is_graceful=owned_of(status).is_graceful)
                 return Unknown()
     status = after_attempt(status, outcome, delivery.attempt)
     if status.is_final:
         status = _told_in_partition(change, status)
-        return replace(described(end(change, status)), unread=unread)
+        return _with_unread(change, end(change, status))
     if owned_of(status).undoing == "asked" and outcome.kind in ("error", "fail"):
         # The job was cancelled during this attempt, and gets one more to undo its steps (rule J13).
         save(change, with_last_pass(change, status, discards=False))

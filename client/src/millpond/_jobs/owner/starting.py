@@ -442,6 +442,8 @@ def _offer(change: Change, command: Offer) -> Answer:
         return Unchecked(message_name(status), status.stamp, may_be_scheduled(status))
 
     if call is None:
+        if status.is_undoing and not request.skips_overlap:  # it will not do the call's work
+            return Vacated()
         if request.watcher is not None:
             # The watcher will count this job's end. So a repeat of the offer has to get the same answer, also
             # if the job has ended by then.

@@ -433,6 +433,11 @@ class Jobs:
         if step is not None:
             drop = await self._drop_of(view, step)
         if not view.status.is_final:
+            if view.status.is_undoing or view.status.is_cancel_requested:
+                raise InvalidRequest(
+                    reason=f"job {job} is still being cancelled; wait for its end, or skip its clean-up with"
+                    " cancel(force=True) (--force), and then retry it"
+                )
             return view
         if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
             raise UnknownJob(id=job)

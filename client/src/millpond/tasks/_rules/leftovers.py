@@ -13,7 +13,7 @@ from msgspec import Raw, json
 
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.history import digest_of
-from millpond._jobs.owner.commands import Peek, Peeked
+from millpond._jobs.owner.commands import HandOver, Peek, Peeked
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import ask
 from millpond.wire.errors import InvalidRequest
@@ -45,6 +45,7 @@ async def keep_unread(jobs: Jobs, call: TaskCall, channels: Iterable[str]) -> No
             await _keep(
                 jobs, UNREAD_MESSAGE, call, number, channel=channel, value=peeked.message.value, reason=reason
             )
+            await ask(jobs.port, HandOver(call.id, number))
 
 
 async def keep_rejected(jobs: Jobs, call: TaskCall, reason: str) -> None:
