@@ -58,8 +58,9 @@ def test_an_order_goes_through_all_kinds_of_steps(world):
     assert early.result(WAIT_SECONDS)[0] == "before its start", "the other holds no slot"
     assert (job.info().state, fulfil.enqueue(1).id) == ("scheduled", job.id)
     assert states(job) == [("charge", "done"), ("cool off", "done"), ("approved", "waiting")]
-    assert [app.job(job.id).signal("approved", it) for it in ("sales", "sales", "x")] == [True, True, False]
+    assert [app.job(job.id).signal("approved", "sales") for _ in range(2)] == [True, True]
     assert job.result(WAIT_SECONDS) == ["sales", "ANN", "BOB"]
+    assert not job.signal("approved", "x")
     info = job.info()
     assert (info.attempts, info.errors, len(ran), len(set(ran))) == (1, (), 6, 4)
     assert [step.result for step in info.steps][2::2] == ["sales", ["ANN", "BOB"]]
@@ -121,7 +122,7 @@ def test_cancelling_a_parent_cancels_its_children_and_a_retry_starts_them_again_
     world.start()
     job = parent.enqueue()
     first = children()
-    assert job.cancel() == "cancelled"
+    assert job.cancel(force=True) == "cancelled"
     for each in first:
         world.until_state(each, "cancelled")
     job.retry()

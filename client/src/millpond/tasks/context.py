@@ -208,12 +208,14 @@ class Current(StepCalls):
         It becomes `True` when the job is cancelled, exceeds its time limit, or its worker has stopped. In a
         step's function, it also becomes `True` when the step exceeds its `timeout`.
 
-        Once a job has begun its steps, a cancellation is visible here only in the function of a step that
-        does not undo other steps. Unless the function keeps checking, it may miss that.
+        Once a job has begun its steps, a cancellation shows here about a second after the first check, and
+        never within `undoing()`.
         """
         step = running_step.get()
         if step is None or step.job is not self:
-            return self._must_stop()
+            return self._must_stop() or (
+                self.stepper is not None and self.stepper.undoing.tells_body_to_stop()
+            )
         return self._must_stop() or step.check_timeout() or self._stepper().undoing.tells_to_stop(step)
 
     def _must_stop(self) -> bool:

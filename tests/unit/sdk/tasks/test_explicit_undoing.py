@@ -325,3 +325,20 @@ def test_a_job_ends_at_once_if_it_has_not_begun_or_the_option_is_gone_again(mill
     millpond_tasks.advance(3600)  # the new release has no worker any more
     order.deploy(False)
     assert waiting.cancel() == "cancelled"
+
+
+def test_a_body_that_polls_sees_the_cancellation_only_after_its_stored_steps(app, events):
+    @app.task
+    def export() -> None:
+        job = current()
+        for row in range(5):
+            if job.cancelled:
+                return
+            job.sleep(f"rest {row}", 60)
+            events.append(row)
+            if row == 1:
+                app.job(job.id).cancel()
+
+    with pytest.raises(JobFailed) as caught:
+        export.enqueue().result()
+    assert (caught.value.state, set(events)) == ("cancelled", {0, 1})

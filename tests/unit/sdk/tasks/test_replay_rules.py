@@ -311,3 +311,17 @@ def test_branches_may_reach_a_semaphore_in_another_order(app, millpond_tasks, ra
     assert job.info().state == ("retrying" if is_renamed else "done")
     assert sorted(number for number, _ in ran) == list(range(2 if is_renamed else 6))
     assert max(at_once for _, at_once in ran) == permits._value == 2
+
+
+def test_one_branch_may_number_steps_within_wait_for(app):
+    async def ask():
+        return await current().astep(current().numbered("ask"), int)
+
+    async def branch():
+        return [await asyncio.wait_for(ask(), 10) for _ in range(2)]
+
+    @app.task
+    async def body() -> list[list[int]]:
+        return await asyncio.gather(branch())
+
+    assert body.enqueue().result() == [[0, 0]]

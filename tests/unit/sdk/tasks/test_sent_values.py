@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from copy import deepcopy
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from decimal import Decimal
 from enum import StrEnum
 from functools import partial
@@ -304,6 +306,60 @@ def test_a_step_that_changes_an_argument_fails_the_job(app, make, argument):
         job.retry()
 
 
+def test_a_step_may_change_a_copy_but_not_the_parts_that_it_shares(app):
+    def extend(rows):
+        rows[0].append(1)
+
+    @app.task
+    def body(is_deep: bool) -> None:
+        rows = [[]]
+        current().step("literal", extend, rows=[[]])
+        current().step("list", remember, "why?", list(rows))
+        current().step("inner", extend, deepcopy(rows) if is_deep else list(rows))
+
+    body.enqueue(True).result()
+    with pytest.raises(JobFailed, match="step 'inner'"):
+        body.enqueue(False).result()
+
+
+def test_a_function_within_the_body_must_not_change_what_it_captures(app):
+    @app.task
+    def body() -> None:
+        names = []
+
+        def add():
+            names.append("Ann")
+
+        current().step("add", add)
+
+    with pytest.raises(JobFailed, match="argument 'names'"):
+        body.enqueue().result()
+
+
+def test_a_branch_may_change_what_a_parallel_step_only_reads(app):
+    async def quote(order, seconds):
+        await asyncio.sleep(seconds)
+        return order["id"]
+
+    @app.task
+    async def body() -> dict[str, int]:
+        async def fill(key, seconds):
+            order[key] = await current().astep(key, quote, order, seconds)
+
+        order = {"id": 1}
+        await asyncio.gather(fill("tax", 0), fill("shipping", 0.02))
+        return order
+
+    assert body.enqueue().result() == {"id": 1, "tax": 1, "shipping": 1}
+
+
+def test_an_untyped_message_keeps_standard_types(app):
+    value = {"at": datetime(2027, 1, 5, tzinfo=UTC), "pair": (1, {2: Decimal(3)})}
+    job = app.task(lambda: current().receive_message("first", channel="c") == value).enqueue()
+    job.send_message("c", value)
+    assert job.result() is True
+
+
 @dataclass
 class Gateway:
     calls: list[int] = field(default_factory=list)
@@ -351,19 +407,19 @@ def test_the_check_reads_a_bounded_number_of_parts_and_still_sees_a_length():
             return object.__getattribute__(self, name)
 
     rows, history = [Row(0) for _ in range(20 * PARTS_MAX)], []
-    snapshot = Snapshot(partial(print, rows, history=history))
-    assert snapshot.change(print) is None
+    snapshot = Snapshot(partial(print, rows, history=history), (), print)
+    assert snapshot.change() is None
     assert 0 < len(reads) <= 2 * PARTS_MAX
     history.append("why?")
-    assert snapshot.change(print) == "print has changed its argument 'history'"
+    assert snapshot.change() == "print has changed its argument 'history'"
 
 
 def test_a_field_that_is_loaded_in_a_step_is_no_change():
     row = Parcel(*range(5))
     del row.due
-    snapshot = Snapshot(partial(print, row))
+    snapshot = Snapshot(partial(print, row), (), print)
     row.due = 4
-    assert snapshot.change(print) is None
+    assert snapshot.change() is None
 
 
 class Size(StrEnum):

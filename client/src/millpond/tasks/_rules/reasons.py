@@ -18,7 +18,8 @@ LATE_MS: Final = 5000
 """Producing a job that has become due may take this long."""
 HANDOVER_MS: Final = 2000
 """For this long, a job at the head of its queue is taken to be on its way to a free worker."""
-ERROR_CHARACTERS_MAX: Final = 200
+ERROR_CHARACTERS_MAX: Final = 1000
+"""Enough for the remedies in millpond's own errors."""
 
 
 class Reason(NamedTuple):

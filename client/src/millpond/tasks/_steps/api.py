@@ -32,6 +32,7 @@ from msgspec.structs import replace
 from millpond._jobs.call import checked_ms
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Function, StepCall
+from millpond.tasks._steps.changes import copies_among
 from millpond.tasks._steps.children import Children
 from millpond.tasks._steps.paths import callee_named, callee_of
 from millpond.tasks._steps.stepper import Stop
@@ -204,8 +205,10 @@ class StepCalls:
             call.stepper.fail(reason)
         waits, timeout_ms = self._options
         call.callee = callee_of(function)
+        copies = copies_among(args, kwargs)  # before anything else refers to them
         return Function(
             run=partial(function, *args, **kwargs),
+            copies=copies,
             is_coroutine=inspect.iscoroutinefunction(function),
             converter=result_converter(function),
             waits=waits or (),

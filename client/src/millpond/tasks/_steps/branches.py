@@ -193,6 +193,15 @@ def set_in(task: asyncio.Task[Any], variable: ContextVar[T], value: T) -> None:
         _context_of(task).run(variable.set, value)
 
 
+def caller_of(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+    """Return the task whose `wait_for` has started this one, as in Python 3.11, or else the task itself."""
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        if getattr(getattr(callback, "func", None), "__name__", "") == "_release_waiter":
+            for wake, _ in callback.args[0]._callbacks or ():  # noqa: SLF001 - see the module's text
+                return caller_of(wake.__self__)
+    return task
+
+
 def _context_of(task: asyncio.Task[Any]) -> Context:
     if hasattr(task, "get_context"):
         context: Context = task.get_context()

@@ -73,6 +73,8 @@ class Function(NamedTuple):
     """The function of a step, with its arguments and its options."""
 
     run: partial[Any]
+    copies: list[int | str]
+    """The positions and names of the arguments to which the body has no reference."""
     is_coroutine: bool
     converter: Json[Any] | None
     """For the function's return annotation. None if it has none that JSON can follow."""
@@ -635,7 +637,8 @@ class StepCall:
 
     async def _try(self, function: Function, step: RunningStep) -> Ran:
         stepper = self.stepper
-        snapshot = Snapshot(function.run)
+        snapshot = Snapshot(function.run, function.copies, stepper.environment.function)
+        ended_calls = stepper.activity.ended
         if database := open_transaction(snapshot.arguments):
             stepper.fail(
                 f"the step {self.name!r} is inside a transaction of {database}. A wait, a crash or an error "
@@ -651,7 +654,8 @@ class StepCall:
             stepper.session.slow_steps.end_try(stepper.note, running)
             stepper.emitter.end_try(step)
         # The outcome is not stored, since a retry of the job would then miss the change without an error.
-        if change := snapshot.change(stepper.environment.function):
+        # After the end of another call, the change may be that of the body.
+        if stepper.activity.ended == ended_calls and (change := snapshot.change()):
             stepper.fail(
                 f"in step {self.name!r}, {change}. Later passes do not run the step, and would miss that. "
                 "Return the new value and assign it in the body, or pass a copy"

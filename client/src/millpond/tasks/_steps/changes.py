@@ -4,20 +4,24 @@ would miss the change.
 Before the function runs, a snapshot notes which parts each list, dict, set and model has. It copies and
 encodes nothing, and calls no `__eq__` of the program.
 
-It covers `self` and the variables that a lambda captures, and the outer parts first. It misses changes
-through other closures, within objects of other classes, and beyond the first items of a long container.
+It covers `self` and what a lambda or a function within the body captures, and the outer parts first. It
+misses changes within objects of other classes, and beyond the first items of a long container. Of a Django
+model it covers only the primary key, since a replay reads the other fields from the database.
+
 Private fields and global objects may change: a replay does not reset them, so they are caches or connections.
+So may a copy to which the body has no reference.
 """
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
-from types import FunctionType
+from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any, Final
 
 from millpond.tasks._values.classes import field_names
@@ -30,21 +34,33 @@ is left. Of a container that has more, the length still counts.
 _SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 _NOT_LOADED: Final = object()
 """Stands for a field that an ORM has not loaded. Loading it, or letting it expire, is no change."""
+_ONE_HOLDER: Final = 2
+"""What `sys.getrefcount` returns for an item of only one container."""
 _SELF: Final = -1
 """Stands for `self` among the positions of arguments."""
 
 
 def _public_fields(kind: type) -> Collection[str]:
+    if hasattr(kind, "refresh_from_db") and (key := getattr(getattr(kind, "_meta", None), "pk", None)):
+        return [key.attname]
     return () if issubclass(kind, type) else [name for name in field_names(kind) if not name.startswith("_")]
 
 
 _fields_of: Final[Callable[[type], Collection[str]]] = lru_cache(maxsize=1000)(_public_fields)
 
 
+def copies_among(args: tuple[object, ...], kwargs: dict[str, object]) -> list[int | str]:
+    """Return the positions and names of the arguments to which only these two containers refer."""
+    positions: list[int | str] = [at for at in range(len(args)) if sys.getrefcount(args[at]) == _ONE_HOLDER]
+    return positions + [name for name in kwargs if sys.getrefcount(kwargs[name]) == _ONE_HOLDER]
+
+
 class Snapshot:
     """The arguments of a call, before it runs."""
 
-    def __init__(self, call: partial[Any]) -> None:
+    def __init__(self, call: partial[Any], copies: Collection[int | str], body: Any) -> None:
+        """`body` is the task's function."""
+        self._body = body
         self._function = call.func
         self._containers: list[tuple[int | str, object, int, list[object]]] = []
         """Each with the position or name of its argument, its length, and its first parts."""
@@ -52,32 +68,45 @@ class Snapshot:
         self.arguments.update(call.keywords.items())
         if type(call.func) is not FunctionType:  # which has no parts
             self.arguments[_SELF] = getattr(call.func, "__self__", call.func)
-        elif call.func.__name__ == "<lambda>":
+        elif call.func.__name__ == "<lambda>" or _is_within(call.func, body):
             self.arguments.update(_captured_by(call.func).items())
-        to_visit = deque(self.arguments.items())
+        to_visit = deque((name, value, name in copies) for name, value in self.arguments.items())
         seen: set[int] = set()
         parts_left = PARTS_MAX
         while to_visit:
-            argument, value = to_visit.popleft()
+            argument, value, is_copy = to_visit.popleft()
             if type(value) in _SCALARS or id(value) in seen:
                 continue
             seen.add(id(value))
             length, parts = _contents(value, parts_left // 2)
             parts_left -= len(parts)
-            self._containers.append((argument, value, length, parts))
-            to_visit += [(argument, part) for part in parts if type(part) not in _SCALARS]
+            if not is_copy:
+                self._containers.append((argument, value, length, parts))
+            to_visit += [  # `parts` is a second holder
+                (argument, parts[at], False)
+                if not is_copy or sys.getrefcount(parts[at]) > _ONE_HOLDER + 1
+                else (argument, parts[at], True)
+                for at in range(len(parts))
+                if type(parts[at]) not in _SCALARS
+            ]
 
-    def change(self, body: object) -> str | None:
-        """Describe a change since the snapshot, if there is one. `body` is the task's function."""
+    def change(self) -> str | None:
+        """Describe a change since the snapshot, if there is one."""
         for argument, value, length, parts in self._containers:
             length_now, parts_now = _contents(value, len(parts))
             if length_now == length and all(map(_is_same, parts, parts_now)):
                 continue
             root = self.arguments[argument]
-            if not any(each is value or each is root for each in _outliving_pass(body, self._function)):
+            if not any(each is value or each is root for each in _outliving_pass(self._body, self._function)):
                 function = getattr(self._function, "__qualname__", type(self._function).__qualname__)
                 return f"{function} has changed its argument {_name_of(argument, self._function)!r}"
         return None
+
+
+def _is_within(function: FunctionType, body: object) -> bool:
+    return bool(function.__closure__) and function.__qualname__.startswith(
+        f"{getattr(body, '__qualname__', '')}."
+    )
 
 
 def _captured_by(function: Any) -> dict[str, object]:
@@ -101,6 +130,8 @@ def _outliving_pass(body: Any, function: object) -> Iterator[object]:
             values += [] if id(value.__globals__) in seen else list(value.__globals__.values())
             seen |= {id(value), id(value.__globals__)}
     for value in values:
+        if type(value) in (BuiltinMethodType, MethodType):
+            yield value.__self__
         with suppress(AttributeError):  # `vars` would load a lazy proxy
             yield from list(object.__getattribute__(value, "__dict__").values())
         yield from _contents(value, PARTS_MAX)[1]

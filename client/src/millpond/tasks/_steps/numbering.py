@@ -31,6 +31,10 @@ class Numbering:
         Of two asyncio tasks, the first has to be the body or have ended, and the second has to be the body or
         have been started by it afterwards.
         """
+        if hasattr(branch, "done"):
+            from millpond.tasks._steps.branches import caller_of  # noqa: PLC0415 - it loads asyncio
+
+            branch = caller_of(branch)
         previous, uses = self._users.get(name, (branch, 0))
         self._uses += 1
         self._users[name] = branch, self._uses

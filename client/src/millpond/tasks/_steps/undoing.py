@@ -59,7 +59,7 @@ class Undoing:
         self._mark = object()
         """Stands for this pass in context variables."""
         self.has_refused = False
-        """Whether any call has raised JobCancelled."""
+        """Whether any call has raised JobCancelled, or the body has seen `cancelled`."""
         self._refusals = Counter[object]()
         """How often each asyncio task, and the body's thread, has got JobCancelled."""
         self.callers = WeakSet[Any]()
@@ -144,25 +144,34 @@ class Undoing:
 
         stepper = self._stepper
         with suppress(Overtaken, MillpondError):  # the pass gets the same error at its next command
-            while not stepper.is_job_cancelled:
-                if stepper.activity.active:
-                    await stepper.with_retries(stepper.rules.fence)(jobs)
-                elif stepper.has_ended:
-                    return
+            while not stepper.is_job_cancelled and (stepper.activity.active or not stepper.has_ended):
+                await stepper.with_retries(stepper.rules.fence)(jobs)
                 await asyncio.sleep(FRESH_MS / 1000)
 
     def tells_to_stop(self, step: RunningStep, /) -> bool:
         """Return whether a running function is to stop for the cancellation, and remember if so."""
-        stepper = self._stepper
-        if self.is_in_block or stepper.path.is_added(step.name):
+        if self.is_in_block or self._stepper.path.is_added(step.name):
             return False
+        step.is_refused = self._is_cancelled_by_now()
+        return step.is_refused
+
+    def tells_body_to_stop(self) -> bool:
+        """The same outside steps. A replay first has to reach the steps that it may have to undo."""
+        stepper = self._stepper
+        if self.is_in_block or not stepper.rules.is_loaded:
+            return False
+        if not self.has_refused and stepper.skipped(stepper.path.latest_turn) is None:
+            self.has_refused = self._is_cancelled_by_now()
+        return self.has_refused
+
+    def _is_cancelled_by_now(self) -> bool:
+        stepper = self._stepper
         if not stepper.session.has_real_time:  # in tests, nothing runs in the background
             stepper.ask(stepper.rules.refresh)
         elif not self._is_watching:  # only a function that asks is worth a request each second
             self._is_watching = True
             stepper.session.start(self._keep_asking, self._note_watch_ended)
-        step.is_refused = stepper.is_job_cancelled
-        return step.is_refused
+        return stepper.is_job_cancelled
 
     # --- the end of the body ----------------------------------------------------------------------------
 

@@ -53,3 +53,11 @@ Tell = Callable[[str], None]
 """Takes a text that says how a value has not arrived as it was sent."""
 
 decode_shape: Final[Callable[[Raw], Shape | None]] = json.Decoder(Shape | None).decode
+
+
+def names_class(shape: Shape | None) -> bool:
+    """Whether restoring a value would take a class of the program, which a sender must not choose."""
+    if shape is None:
+        return False
+    parts = [shape.each, shape.copy and shape.copy[1], *shape.parts.values()]
+    return any(":" in name for name in (shape.type, *shape.keys)) or any(map(names_class, parts))
