@@ -10,7 +10,7 @@ from django.db import connection, transaction
 
 from millpond.django import transactions
 from millpond.errors import InvalidConfig, InvalidRequest
-from millpond.tasks import App, JobFailed, UnknownJob
+from millpond.tasks import App, JobFailed, Prepared, UnknownJob, current
 from tests.integration.databases.project import workers
 from tests.integration.databases.shop.models import notes
 from tests.integration.databases.shop.tasks import app, approve, echo, note, note_in_transaction
@@ -180,3 +180,44 @@ class TestErrors:
         with pytest.raises(JobFailed, match="transaction"):
             note_in_transaction.enqueue("around").result()
         assert notes() == ["inside"]
+
+
+@pytest.mark.usefixtures("anywhere")
+@pytest.mark.parametrize("send", [app.send, async_to_sync(app.asend)])
+def test_a_prepared_job_follows_the_transaction_unless_it_was_stored(send):
+    stored = Prepared.from_bytes(bytes(note.prepare("stored")))
+    with transaction.atomic():
+        undone = send(note.prepare("undone"))
+        immediate = [send(stored), send(note.using(after_commit=False).prepare("now"))]
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        committed = send(note.prepare("committed"))
+    assert {job.info().state for job in [*immediate, committed]} == {"ready"}
+    with pytest.raises(UnknownJob):
+        undone.info()
+
+
+@pytest.mark.usefixtures("anywhere")
+def test_the_handle_of_a_reused_id_raises_after_the_commit():
+    note.using(id="reused").enqueue("ann")
+    with transaction.atomic():
+        job = note.using(id="reused").enqueue("bob")
+    assert (job.is_new, row_count()) == (False, 1)
+    with pytest.raises(InvalidRequest):
+        job.result(timeout=0)
+
+
+def test_a_body_remembers_an_enqueue_only_once_it_has_committed(millpond_tasks, monkeypatch):
+    rollbacks, handles = [False, False, True], []
+
+    def flow(*_):
+        with transaction.atomic():
+            handles.append(note.using(id="from a body").enqueue("ann"))
+            transaction.set_rollback(rollbacks.pop())
+        current().sleep("first", 1)
+        current().sleep("second", 1)
+
+    monkeypatch.setattr(echo, "function", flow)
+    echo.enqueue("go").result()
+    assert notes() == ["ann"]
+    assert [job.is_coming for job in handles] == [True, True, False]

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from string import Formatter
@@ -179,6 +180,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """
     origin: Origin | None = None
     """How the job started, once a new run has replaced `task` and `arguments`."""
+    defaulted: tuple[str, ...] = ()
+    """For a chosen id: the arguments that equal their defaults, so that a repeat may leave them out."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.
@@ -436,7 +439,33 @@ def call_of(
         is_debounced=is_debounced,
         fair=fair,
         aliases=task.aliases,
+        defaulted=() if options.id is None else _defaulted(task, arguments),
     )
+
+
+def _defaulted(task: TaskInfo, arguments: bytes) -> tuple[str, ...]:
+    defaults = {it.name: it.default for it in task.parameters if not it.is_required}
+    given = json.decode(arguments, type=dict[str, Raw]) if defaults else {}
+    names = sorted(given.keys() & defaults.keys())
+    return tuple(it for it in names if comparable(bytes(given[it])) == comparable(encode(defaults[it])))
+
+
+def comparable(value: bytes, without: Collection[str] = ()) -> bytes:
+    """Return JSON in a form that equal values share. `without` names fields of an object to leave out."""
+    with suppress(ValueError, RecursionError):  # JSON that Python cannot represent is compared as it is
+        decoded = _decode_numbers(value)
+        if without:
+            decoded = {name: it for name, it in decoded.items() if name not in without}
+        return json.encode(decoded, order="sorted")
+    return value
+
+
+def _number(text: str) -> float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
+_decode_numbers: Final = json.Decoder(float_hook=_number).decode
 
 
 def headers_of(call: bytes) -> dict[str, bytes] | None:

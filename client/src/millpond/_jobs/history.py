@@ -27,6 +27,8 @@ STEPS_MAX: Final = 10_000
 """The most steps of a job, and the most signals."""
 RUN_MARKER: Final = re.compile(r": prompt (\w{16})-(\w{8})-(\w{8})$")
 """Ends the name of the step that identifies an agent's run. It does not count towards `STEPS_MAX`."""
+SENT: Final = "millpond: sent after "
+"""With the turn of an outcome: names the `calls` entries that note what the body has sent right after it."""
 HISTORY_BYTES_MAX: Final = 64 << 20
 FAILED_TRIES_MAX: Final = 10
 """A history remembers this many of a step's failed tries for people to see, the latest ones."""
@@ -315,6 +317,8 @@ class JobHistory:
 
     def _drop(self, entry: Entry) -> None:
         for name in self.names_from(entry.name):
+            if name in self.steps and (turn := self.steps[name].turn):
+                self.calls.pop(f"{SENT}{turn}", None)
             for facts in (self.steps, self.waits, self.signals, self.children, self.calls, self.failed_tries):
                 facts.pop(name, None)
         self.expiries = {name: entries for name, entries in self.expiries.items() if name in self.steps}

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from msgspec import json
 
-from millpond._jobs.call import NULL, Origin, TaskCall
+from millpond._jobs.call import NULL, Origin, TaskCall, comparable
 from millpond._jobs.status import Status
 from millpond.wire.errors import InvalidRequest
 
@@ -59,8 +59,10 @@ def mismatch_of(status: Status, call: TaskCall) -> str:
     if existing.origin is None and existing.arguments == call.arguments:  # the usual repeat needs no decoding
         return ""
     origin = origin_of(existing)
-    if origin is None or origin.digest in ("", _digest_of(call)):
+    if origin is None or origin.digest in ("", _digest_of(call), _literal_digest_of(call)):
         return ""
+    if existing.origin is None and comparable(bytes(existing.arguments)) == comparable(bytes(call.arguments)):
+        return ""  # only one of the callers has known the defaults
     return "has other arguments"
 
 
@@ -78,6 +80,11 @@ def _first_task(call: TaskCall) -> str:
 def _digest_of(call: TaskCall) -> str:
     if call.arguments == NULL:  # a large status drops them
         return ""
+    return hashlib.blake2b(comparable(bytes(call.arguments), call.defaulted), digest_size=8).hexdigest()
+
+
+def _literal_digest_of(call: TaskCall) -> str:
+    """Return the digest as earlier releases have stored it in an `Origin`."""
     arguments = bytes(call.arguments)
     with suppress(ValueError, RecursionError):  # JSON that Python cannot represent is compared as it is
         arguments = json.encode(json.decode(arguments), order="sorted")

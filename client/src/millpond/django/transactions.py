@@ -49,6 +49,7 @@ class _AtCommit:
     def __call__(self) -> None:
         self.has_run = True
         self._send()
+        self.jobs.note_committed()
 
     def _check(self) -> None:
         # Other threads may wait for the commit, except for the one on which `async_to_sync` makes it wait.
@@ -127,6 +128,8 @@ class InOutbox:
         if connections[self.alias].in_atomic_block:
             send = partial(self._send, jobs, rows) if self._sends_at_commit else bool
             transaction.on_commit(_AtCommit(jobs, self.alias, send), self.alias)
+        elif not is_in_transaction(connections[self.alias]):
+            jobs.note_committed()
 
     def _send(self, jobs: Deferred, rows: list[int]) -> None:
         """Send committed jobs, and delete their rows. After any error, a worker's relay takes over."""

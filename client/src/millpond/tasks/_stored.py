@@ -1,18 +1,74 @@
 """Sends prepared jobs: those of `app.send`, of an outbox, and those that have waited for a commit.
 
-`App.sending` is the caller.
+`App.sending` and `App.send_many` are the callers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
+from typing import TYPE_CHECKING, Any
 
 from millpond.tasks._legacy.guards import enqueue_members
+from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, check_same_work, enqueue_batch, read_record, relay_part
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.originals import note_of
-from millpond.tasks.task import Prepared
+from millpond.tasks._steps.sends import Once
+from millpond.tasks.deferral import Deferral, Deferred
+from millpond.tasks.job import UNNOTED, Job, job_of, note_send, once
+from millpond.tasks.task import Prepared, Task
+
+if TYPE_CHECKING:
+    from millpond.tasks.app import App
+
+
+def tasks_of(prepared: Sequence[Prepared]) -> set[Task[Any, Any]]:
+    """Return the tasks of the jobs that would wait for an open Django transaction."""
+    return {vars(job)["task"] for job in prepared if "task" in vars(job)}
+
+
+class Sending:
+    """One call of `App.send_many`. Like `enqueue`, it follows a transaction, and a replay sends nothing."""
+
+    def __init__(self, app: App, prepared: Sequence[Prepared], deferral: Deferral | None) -> None:
+        self._app = app
+        self._prepared = prepared
+        self._handles: dict[int, Job[Any]] = {}
+        self._direct: dict[int, Once] = {}
+        self.deferred: list[Deferred] = []
+        """The caller adds these to the deferral."""
+        for at, job in enumerate(prepared):
+            send = _once(job)
+            if send.earlier is not None:
+                self._handles[at] = job_of(app, job.call, send.earlier, is_sent=False)
+            elif deferral is not None and "task" in vars(job):
+                self.deferred.append(deferred := Deferred(app, [job], is_coming=True))
+                deferred.noted = send
+                self._handles[at] = deferred.jobs[0]
+            else:
+                self._direct[at] = send
+
+    @property
+    def direct(self) -> list[Prepared]:
+        """The jobs that the caller sends now."""
+        return [self._prepared[at] for at in self._direct]
+
+    def handles(self, sent: Sequence[Job[Any]]) -> list[Job[Any]]:
+        """Return the handles of all jobs, given those of the direct ones."""
+        for (at, send), job in zip(self._direct.items(), sent, strict=True):
+            send.note(job.id, job.is_new)
+            self._handles[at] = job
+        return [self._handles[at] for at in range(len(self._prepared))]
+
+
+def _once(job: Prepared) -> Once:
+    """Tell the running job, if any, of this send. Raises Suspended."""
+    running = running_job.get()
+    if running is None or job.id not in running._sent().prepared:  # noqa: SLF001 - not for users
+        return once(job.id)
+    note_send(f"enqueues {job.call.task}")
+    return UNNOTED
 
 
 async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: bool) -> list[Enqueued]:

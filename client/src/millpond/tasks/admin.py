@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack
 
@@ -38,7 +39,7 @@ from millpond.tasks._rules.schemas import check_types
 from millpond.tasks._rules.waiting import wait
 from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.backends.names import LANE, app_in, check_app_name, prefix_of
-from millpond.tasks.job import is_replay, note_send, was_enqueued
+from millpond.tasks.job import UNNOTED, is_replay, message_once, note_send, once
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import AppSession, Work
@@ -284,7 +285,7 @@ class JobCalls:
         """Send a value to a job's `Current.wait` call with the same name.
 
         The signal is on disk when this returns. If the job has not reached the wait yet, the signal is kept
-        until it does. Only the first signal with each name takes effect.
+        until it does. A later signal with the same name replaces it, until the wait has accepted one.
 
         Args:
             id: The job's ID.
@@ -292,7 +293,7 @@ class JobCalls:
             value: The value for `wait` to return. It is serialized as JSON.
 
         Returns:
-            `False` if an earlier signal with this name had a different value, otherwise `True`.
+            `False` if the wait has already accepted a different value, otherwise `True`.
 
         Raises:
             InvalidRequest: The wait has timed out, or the job has finished without this signal.
@@ -332,12 +333,9 @@ class JobCalls:
             UnknownJob: The job does not exist, or is no longer retained.
         """
         encoded, shape = sent_to_job(value)
-        if idempotency_key is None:
-            note_send(f"sends a message to job {id}")
-        request = self._jobs.port.new_id()
-        return await self._jobs.send_message(
-            id, channel=channel, value=encoded, shape=shape, request=request, idempotency_key=idempotency_key
-        )
+        send = partial(Jobs.send_message, job=id, channel=channel, value=encoded, shape=shape)
+        send = partial(send, request=self._jobs.port.new_id(), idempotency_key=idempotency_key)
+        return await message_once(send, id, channel, idempotency_key)(self._jobs)
 
     async def _resend(self, source: str, job: str, channel: str | None) -> tuple[str, bool]:
         """Send the message of a leftover to a job. Returns its channel, and whether that job lacked it."""
@@ -499,11 +497,9 @@ class JobCalls:
         call = await self._call(task, arguments, options)
         if id is None:
             note_send(f"enqueues {task}")
-        elif was_enqueued(id):
-            return Enqueued(id, is_new=False)
-        return await self._jobs.enqueue(
-            call, is_named=id is not None, keeps_existing=keep_existing or is_replay()
-        )
+        keeps = keep_existing or is_replay()
+        work = partial(Jobs.enqueue, call=call, is_named=id is not None, keeps_existing=keeps)
+        return await (UNNOTED if id is None else once(id)).send(work, self._jobs)
 
     async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> TaskCall:
         """Make the message of a job from a worker's declaration of its task, and check its arguments."""

@@ -29,14 +29,14 @@ from millpond.tasks._advice import check_options, missing_attribute
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import checked_names, import_all
-from millpond.tasks._raised import running_job
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._schedules import Schedules
-from millpond.tasks._stored import send_prepared
+from millpond.tasks._stored import Sending, send_prepared, tasks_of
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
-from millpond.tasks.job import Batch, Job, job_of, look_up_batch, note_send
+from millpond.tasks.deferral import adefault_deferral, default_deferral
+from millpond.tasks.job import Batch, Job, job_of, look_up_batch
 from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
@@ -609,6 +609,9 @@ class App:
         Sending it again returns the same job, for as long as that job is retained. In a coroutine, use
         `asend`.
 
+        In a Django transaction, the job waits for the commit, as with `enqueue`. One from
+        `Prepared.from_bytes` is sent immediately.
+
         To send several jobs, use `send_many` or its coroutine version, `asend_many`.
 
         Args:
@@ -625,6 +628,9 @@ class App:
 
         Sending it again returns the same job, for as long as that job is retained.
 
+        In a Django transaction, the job waits for the commit, as with `enqueue`. One from
+        `Prepared.from_bytes` is sent immediately.
+
         To send several jobs, use `send_many` or its coroutine version, `asend_many`.
 
         Args:
@@ -637,17 +643,32 @@ class App:
         return (await self.asend_many([prepared]))[0]
 
     def send_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return self.session.call(self.sending(_noted(prepared)))
+        jobs = self._own(list(prepared))
+        deferrals = [it for task in tasks_of(jobs) if (it := default_deferral(task))]
+        sending = Sending(self, jobs, deferrals[0] if deferrals else None)
+        for deferred in sending.deferred:
+            deferrals[0].add(deferred)
+        return sending.handles(self.session.call(self.sending(sending.direct)) if sending.direct else [])
 
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
-        return await self.session.acall(self.sending(_noted(prepared)))
+        jobs = self._own(list(prepared))
+        deferrals = [it for task in tasks_of(jobs) if (it := await adefault_deferral(task))]
+        sending = Sending(self, jobs, deferrals[0] if deferrals else None)
+        for deferred in sending.deferred:
+            await deferrals[0].aadd(deferred)
+        direct = sending.direct
+        return sending.handles(await self.session.acall(self.sending(direct)) if direct else [])
+
+    def _own(self, prepared: Sequence[Prepared]) -> Sequence[Prepared]:
+        for job in prepared:
+            if job.app_name != self.name:
+                raise InvalidConfig(key="app", reason=f"job {job.id} is for {job.app_name}, not {self.name}")
+        return prepared
 
     def sending(self, prepared: Sequence[Prepared], *, is_stored: bool = True) -> Work[list[Job[Any]]]:
         # The work of `send_many`. With `is_stored=False` it is faster, but does not recognise a job that was
         # sent before.
-        for job in prepared:
-            if job.app_name != self.name:
-                raise InvalidConfig(key="app", reason=f"job {job.id} is for {job.app_name}, not {self.name}")
+        self._own(prepared)
 
         async def send(jobs: Jobs) -> list[Job[Any]]:
             answers = await send_prepared(jobs, prepared, is_stored=is_stored)
@@ -724,16 +745,6 @@ class App:
                 thread.
         """
         self.running(**options).run(log_level=log_level, log_format=log_format)
-
-
-def _noted(prepared: Iterable[Prepared]) -> list[Prepared]:
-    """Tell the running job, if any, of the jobs whose IDs its body has generated in this pass."""
-    jobs = list(prepared)
-    if (running := running_job.get()) is not None:
-        for job in jobs:
-            if job.id in running._sent().prepared:  # noqa: SLF001 - not for users
-                note_send(f"enqueues {job.call.task}")
-    return jobs
 
 
 def _check_connect_options(options: Mapping[str, Any], *others: str) -> None:

@@ -38,7 +38,7 @@ from millpond.tasks._steps.call import Branch, Outcome, StepCall
 from millpond.tasks._steps.emitting import is_on_event_loop, running_task
 from millpond.tasks._steps.failures import running_item
 from millpond.tasks._steps.numbering import Numbering
-from millpond.tasks._steps.sends import Sends
+from millpond.tasks._steps.sends import Once, Sends
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
 from millpond.tasks._steps.undoing import CONTINUE_AS
@@ -304,14 +304,14 @@ class Current(StepCalls):
         if stepper is not None and stepper.skipped(stepper.path.latest_turn):
             stepper.end(Stop("fail", sends.error()))
 
-    def _has_enqueued(self, job: str) -> bool:
-        """Note the enqueue of a job with an ID, and return whether the body has made it in an earlier
-        pass.
-        """
-        stepper = self.stepper
-        return self._is_in_body and self._sent().is_repeat(
-            job, None if stepper is None else self._loaded(stepper).rules.history
-        )
+    def _once(self, what: tuple[str, ...]) -> Once:
+        """Begin a send with an ID, which the body makes in only one pass."""
+        if not self._is_in_body:
+            return Once()
+        if self.stepper is None:
+            return self._sent().once(what, None, 0)
+        stepper = self._loaded(self.stepper)
+        return self._sent().once(what, stepper.rules.history, stepper.path.latest_turn)
 
     def progress(self, done: float, *, of: float | None = None, note: str = "") -> None:
         """Report the job's progress, which any process can read from `job.info().progress`.

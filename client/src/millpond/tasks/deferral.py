@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from millpond.tasks._databases import django_transactions
 from millpond.tasks._rules.jobs import Enqueued
-from millpond.tasks.job import job_of
-from millpond.wire.errors import InvalidConfig
+from millpond.tasks.job import UNNOTED, job_of
+from millpond.wire.errors import InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App
@@ -37,12 +38,26 @@ class Deferred:
         self.jobs = [job_of(app, job.call, Enqueued(job.id, is_new=True), is_sent=False) for job in prepared]
         for job in self.jobs:
             job.is_coming = is_coming
+        self.noted = UNNOTED
+        """Tells the body that has enqueued a single job that its transaction has committed."""
+
+    def note_committed(self) -> None:
+        """Note that the jobs are sent, or in an outbox for good."""
+        self.noted.note(self.jobs[0].id, self.jobs[0].is_new)
 
     def send(self, *, is_stored: bool = False) -> None:
         """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle then stands for that
         job. `is_stored`: an outbox may send them too.
         """
-        sent = self._app.session.call(self._app.sending(self.prepared, is_stored=is_stored))
+        try:
+            sent = self._app.session.call(self._app.sending(self.prepared, is_stored=is_stored))
+        except InvalidRequest as error:
+            if has_chosen_id(self.prepared[0]):  # the handles would show the other work that has this id
+                self.noted = UNNOTED
+                for job in self.jobs:
+                    job.is_new = False
+                    job._check_commit = partial(_reject, error.reason)  # noqa: SLF001 - for adapters
+            raise
         for job, prepared, enqueued in zip(self.jobs, self.prepared, sent, strict=True):
             # A job with a generated id is this call's own, even if a relay has sent it first.
             job.is_new = enqueued.is_new or (enqueued.id == prepared.id and not has_chosen_id(prepared))
@@ -59,6 +74,10 @@ class Deferral(Protocol):
 
     async def aadd(self, jobs: Deferred) -> None:
         """The same as `add`, in a coroutine."""
+
+
+def _reject(reason: str) -> None:
+    raise InvalidRequest(reason=reason)
 
 
 def has_chosen_id(job: Prepared) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from msgspec import json
 
@@ -25,6 +25,7 @@ from millpond.tasks._rules.batches import Record, cancel_batch, count_states, fi
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.reasons import ERROR_CHARACTERS_MAX
 from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
+from millpond.tasks._steps.sends import Once
 from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.session import Work, new_id
 from millpond.wire.durations import Duration
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T")
+UNNOTED: Final = Once()
 
 
 class Job(Generic[R]):
@@ -452,8 +454,6 @@ class Job(Generic[R]):
         return await self._app.session.acall(self._sending(channel, value, idempotency_key), repeats=True)
 
     def _sending(self, channel: str, value: Any, key: str | None) -> Work[bool]:
-        if key is None:
-            note_send(f"sends a message to job {self.id}")
         bytes_max = self._app.value_bytes_max
         encoded, shape = sent_to_job(value, bytes_max)
         send = partial(
@@ -465,7 +465,7 @@ class Job(Generic[R]):
             request=new_id(),
             idempotency_key=key,
         )
-        return self._doing(partial(send, sent=self._sent))
+        return message_once(self._doing(partial(send, sent=self._sent)), self.id, channel, key)
 
 
 def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
@@ -492,10 +492,26 @@ def is_replay() -> bool:
     return job is not None and job.is_replaying
 
 
-def was_enqueued(job_id: str) -> bool:
-    """Tell the running job, if any, of an enqueue with an ID. Returns whether an earlier pass has made it."""
+def once(*what: str) -> Once:
+    """Tell the running job, if any, of a send that these names identify."""
     job = running_job.get()
-    return job is not None and job._has_enqueued(job_id)  # noqa: SLF001 - not for users
+    return UNNOTED if job is None else job._once(what)  # noqa: SLF001 - not for users
+
+
+def message_once(send: Work[bool], job: str, channel: str, key: str | None) -> Work[bool]:
+    """Return the work that sends a message, unless the calling body has sent it in an earlier pass."""
+    if key is None:
+        note_send(f"sends a message to job {job}")
+        return send
+    noted = once(job, channel, key)
+
+    async def answer(jobs: Jobs) -> Enqueued:
+        return Enqueued(job, await send(jobs))
+
+    async def work(jobs: Jobs) -> bool:
+        return (await noted.send(answer, jobs)).is_new
+
+    return work
 
 
 class Batch(Generic[R]):

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from functools import cached_property, update_wrapper
+from functools import cached_property, partial, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeVar
 
@@ -30,8 +30,9 @@ from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, Record, check_same_work, enqueue_batch, plan
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.schemas import Declaration
+from millpond.tasks._steps.sends import Once
 from millpond.tasks.deferral import Deferral, Deferred, adefault_deferral, default_deferral, deferral_of
-from millpond.tasks.job import Batch, Job, batch_of, is_replay, job_of, note_send, was_enqueued
+from millpond.tasks.job import UNNOTED, Batch, Job, batch_of, is_replay, job_of, note_send, once
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
@@ -54,7 +55,7 @@ _PLAIN: Final = Options()
 """The options of a task on which `using` has not been called."""
 
 
-class Prepared(Struct, frozen=True):
+class Prepared(Struct, frozen=True, dict=True):
     """A job that has an ID and validated arguments, but has not been enqueued yet.
 
     `task.prepare` and `task.later` create it, and `App.send` enqueues it. To store it in the meantime,
@@ -237,37 +238,41 @@ class Bound(Generic[P, R]):
             ClusterUnavailable: No broker is reachable. Other errors from sending a record can be raised too.
         """
         call = self._call(args, kwargs)
-        if self._is_repeat(call):
-            return Job(self._task.app, call.id)
+        noted = self._once(call)
+        if noted.earlier is not None:
+            return job_of(self._task.app, call, noted.earlier, is_sent=False)
         if deferral := await adefault_deferral(self._task) if self._deferral is None else self._deferral:
             deferred = self._deferred([call], deferral)
+            deferred.noted = noted
             await deferral.aadd(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # as in `submit`
-            return self._job(call, await session.acall(self._submit(call)))
+            return self._job(call, await session.acall(partial(noted.send, self._submit(call))))
         return self._job(call, await session.aenqueue(call, self._submit(call)))
 
     def submit(self, call: TaskCall) -> Job[R]:
         # Adapters call this with the call of a prepared job.
-        if self._is_repeat(call):
-            return Job(self._task.app, call.id)
+        noted = self._once(call)
+        if noted.earlier is not None:
+            return job_of(self._task.app, call, noted.earlier, is_sent=False)
         if deferral := default_deferral(self._task) if self._deferral is None else self._deferral:
             deferred = self._deferred([call], deferral)
+            deferred.noted = noted
             deferral.add(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # another job may have this id, so the fast path cannot send it
-            return self._job(call, session.call(self._submit(call)))
+            return self._job(call, session.call(partial(noted.send, self._submit(call))))
         return self._job(call, session.enqueue(call, self._submit(call)))
 
-    def _is_repeat(self, call: TaskCall) -> bool:
-        """Whether the caller is a body that has enqueued this job in an earlier pass. Raises Suspended."""
+    def _once(self, call: TaskCall) -> Once:
+        """Tell the running job, if any, of this enqueue. Raises Suspended."""
         if self._options.id is not None:
-            return was_enqueued(call.id)
+            return once(call.id)
         if call.is_follow_up:
             note_send(f"enqueues {call.task}")
-        return False
+        return UNNOTED
 
     @property
     def _keeps_existing(self) -> bool:
@@ -295,7 +300,10 @@ class Bound(Generic[P, R]):
         is_named = self._options.id is not None
         if not is_named and (job := running_job.get()) is not None and job.step_name is None:
             job._sent().prepared.add(call.id)  # noqa: SLF001 - not for users
-        return Prepared(self._task.app.name, call, is_named=is_named, keeps_existing=self._keeps_existing)
+        prepared = Prepared(self._task.app.name, call, is_named=is_named, keeps_existing=self._keeps_existing)
+        if self._deferral is None:  # not a field: whoever sends a stored job is a relay, which must not wait
+            prepared.__dict__["task"] = self._task
+        return prepared
 
     def later(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared:
         """Build a call for another job or a batch to start later.

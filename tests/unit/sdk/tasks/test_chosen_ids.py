@@ -159,3 +159,19 @@ def test_a_deferred_batch_cannot_take_the_id_of_another_task(app, charge, ship):
     assert len(rejected(app)) == 1
     with pytest.raises(InvalidRequest, match="with jobs of charge"):
         Deferred(app, [member], is_coming=False).send()
+
+
+@pytest.mark.parametrize("continues", [False, True])
+def test_equal_arguments_are_the_same_work_however_they_are_spelled(app, continues):
+    @app.task
+    def weigh(kilos: float, is_fragile: bool = False, is_last: bool = False):
+        if continues and not is_last:
+            current().continue_as(weigh.later(0, is_last=True))
+
+    for name, first in (("short", (2,)), ("long", (2.0, False))):
+        named = weigh.using(id=name)
+        named.enqueue(*first).result()
+        assert not any(named.enqueue(*again).is_new for again in [(2,), (2.0,), (2, False, False)])
+        for other in [(2.5,), (2, True)]:
+            with pytest.raises(InvalidRequest):
+                named.enqueue(*other)

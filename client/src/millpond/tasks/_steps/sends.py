@@ -1,23 +1,61 @@
 """Keeps a body from sending a job or a message again in each pass (rule J11).
 
-A send outside steps that has no ID fails the job, once another pass would repeat it. A job with an ID is
-noted in the history when the pass ends, because a wait can outlast that job's `keep`, and so its ID.
+A send outside steps that has no ID fails the job, once another pass would repeat it. One with an ID is noted
+in the history when the pass ends, because a wait can outlast the other job's `keep`, and so the ID. A retry
+from a step drops the notes that follow that step.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Final
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Raw, json
 
 from millpond._jobs.call import encode
-from millpond._jobs.history import Entry, JobHistory, digest_of
-from millpond.tasks._rules.children import DIGESTS_PER_ENTRY
+from millpond._jobs.history import SENT, Entry, JobHistory, digest_of
+from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.wire.errors import InvalidRequest
 
-_NAME: Final = "millpond: enqueued"
-"""The history has the digests of the sent jobs in the `calls` entries of this name."""
+if TYPE_CHECKING:
+    from millpond.tasks.session import Work
+
+_REASON_CHARACTERS_MAX: Final = 400
+_NOTES_PER_ENTRY: Final = 250
+"""So many fit a chunk even with the longest IDs and reasons."""
+
+
+_Note = tuple[str, str, bool | None]
+"""The digest of a send, then its job and `is_new`, or the reason for its rejection and None."""
+
+
+class Once:
+    """One send of a job or a message. Without arguments, it stands for a send that is not noted."""
+
+    def __init__(
+        self, earlier: Enqueued | None = None, digest: str = "", notes: list[_Note] | None = None
+    ) -> None:
+        self.earlier = earlier
+        """The answer that an earlier pass has got. If there is one, the caller sends nothing."""
+        self._digest = digest
+        self._notes = notes
+
+    def note(self, job: str, is_new: bool | None) -> None:
+        """Note the answer. Call it only once the send has taken effect."""
+        if self._notes is not None:
+            self._notes.append((self._digest, job, is_new))
+
+    async def send(self, work: Work[Enqueued], jobs: Jobs) -> Enqueued:
+        """Run the work unless an earlier pass has, and note its answer or its rejection."""
+        if self.earlier is not None:
+            return self.earlier
+        try:
+            answer = await work(jobs)
+        except InvalidRequest as error:
+            self.note(error.reason[:_REASON_CHARACTERS_MAX], None)
+            raise
+        self.note(*answer)
+        return answer
 
 
 class Sends:
@@ -29,27 +67,37 @@ class Sends:
         self.prepared: set[str] = set()
         """The IDs that this pass has generated for prepared jobs. Another pass would generate others."""
         self._counts = Counter[str]()
-        self._earlier: set[str] | None = None
-        self._new: list[str] = []
+        self._earlier: dict[str, tuple[str, bool | None]] | None = None
+        self._new = defaultdict[str, list[_Note]](list)
 
-    def is_repeat(self, job: str, history: JobHistory | None) -> bool:
-        """Note that a job with this ID is enqueued, and return whether an earlier pass has done that."""
+    def once(self, what: tuple[str, ...], history: JobHistory | None, turn: int) -> Once:
+        """Begin the send that `what` identifies. `turn` is that of the body's latest outcome. Raises
+        InvalidRequest if an earlier pass has got that.
+        """
         if self._earlier is None:
-            stored = () if history is None else history.calls.get(_NAME, {}).values()
-            self._earlier = {digest for digests in stored for digest in json.decode(digests)}
-        self._counts[job] += 1  # a loop may debounce the same ID again
-        digest = digest_of(job, self._counts[job])[:16]
+            calls = [] if history is None else list(history.calls.items())
+            stored = (value for name, values in calls if name.startswith(SENT) for value in values.values())
+            self._earlier = {
+                digest: (job, new) for value in stored for digest, job, new in json.decode(value)
+            }
+        key = digest_of(*what)
+        self._counts[key] += 1  # a loop may debounce the same ID again
+        digest = digest_of(key, self._counts[key])[:16]
         if digest not in self._earlier:
-            self._new.append(digest)
-        return digest in self._earlier
+            return Once(None, digest, self._new[f"{SENT}{turn}"])
+        job, is_new = self._earlier[digest]
+        if is_new is None:
+            raise InvalidRequest(reason=job)
+        return Once(Enqueued(job, is_new))
 
     def entries(self, history: JobHistory) -> list[Entry]:
-        """Return the entries that note the jobs of this pass."""
-        parts = (self._new[at : at + DIGESTS_PER_ENTRY] for at in range(0, len(self._new), DIGESTS_PER_ENTRY))
-        first = len(history.calls.get(_NAME, ()))
+        """Return the entries that note the sends of this pass."""
         return [
-            Entry(_NAME, "calls", 0, value=Raw(encode(part)), index=at)
-            for at, part in enumerate(parts, first)
+            Entry(name, "calls", 0, value=Raw(encode(notes[at : at + _NOTES_PER_ENTRY])), index=index)
+            for name, notes in list(self._new.items())
+            for index, at in enumerate(
+                range(0, len(notes), _NOTES_PER_ENTRY), len(history.calls.get(name, ()))
+            )
         ]
 
     def error(self) -> InvalidRequest:
