@@ -39,7 +39,7 @@ from millpond.tasks._rules.schemas import check_types
 from millpond.tasks._rules.waiting import wait
 from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.backends.names import LANE, app_in, check_app_name, prefix_of
-from millpond.tasks.job import UNNOTED, is_replay, message_once, note_send, once
+from millpond.tasks.job import UNNOTED, is_replay, message_once, note_send, once, signal_once
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import AppSession, Work
@@ -301,7 +301,8 @@ class JobCalls:
             UnknownJob: The job does not exist, or is no longer retained.
         """
         encoded, shape = sent_to_job(value)
-        return await self._jobs.signal(id, name=name, value=encoded, shape=shape)
+        send = partial(Jobs.signal, job=id, name=name, value=encoded, shape=shape)
+        return await signal_once(send, id, name, bytes(encoded))(self._jobs)
 
     async def send_message(
         self,

@@ -405,7 +405,7 @@ class Job(Generic[R]):
         bytes_max = self._app.value_bytes_max
         encoded, shape = sent_to_job(value, bytes_max)
         send = partial(Jobs.signal, name=name, value=encoded, shape=shape, bytes_max=bytes_max)
-        return self._doing(partial(send, sent=self._sent))
+        return signal_once(self._doing(partial(send, sent=self._sent)), self.id, name, bytes(encoded))
 
     def send_message(self, channel: str, value: Any = None, *, idempotency_key: str | None = None) -> bool:
         """Append a message to one of the job's channels.
@@ -503,10 +503,19 @@ def message_once(send: Work[bool], job: str, channel: str, key: str | None) -> W
     if key is None:
         note_send(f"sends a message to job {job}")
         return send
-    noted = once(job, channel, key)
+    return _bool_once(send, job, "message", channel, key)
+
+
+def signal_once(send: Work[bool], job: str, name: str, value: bytes) -> Work[bool]:
+    """The same for a signal, whose repeat would also replace a later one."""
+    return send if running_job.get() is None else _bool_once(send, job, "signal", name, value.decode())
+
+
+def _bool_once(send: Work[bool], *what: str) -> Work[bool]:
+    noted = once(*what)
 
     async def answer(jobs: Jobs) -> Enqueued:
-        return Enqueued(job, await send(jobs))
+        return Enqueued("", await send(jobs))
 
     async def work(jobs: Jobs) -> bool:
         return (await noted.send(answer, jobs)).is_new

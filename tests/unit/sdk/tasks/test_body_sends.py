@@ -63,13 +63,16 @@ def test_each_pass_gets_the_same_handle_and_the_same_rejection(app):
     assert seen == [("taken", False, "fresh", True)] * 2
 
 
-def test_keyed_messages_and_prepared_jobs_are_not_sent_again_after_keep(app, millpond_tasks):
+def test_signals_keyed_messages_and_prepared_jobs_are_not_sent_again_after_keep(app, millpond_tasks):
     added, printed = [], []
-    listen = app.task(name="listen", keep=60)(lambda: current().receive_message("first", channel="news"))
+    listen = app.task(name="listen", keep=60)(
+        lambda: [current().wait("go"), current().receive_message("first", channel="news")]
+    )
     label = app.task(name="label", keep=60)(lambda: printed.append(True))
 
     @app.task
     def flow(listener: str):
+        added.append(app.job(listener).signal("go", 1))
         added.append(app.job(listener).send_message("news", 1, idempotency_key="once"))
         app.send(label.using(id="label").prepare())
         current().sleep("long", timedelta(days=45))
