@@ -94,7 +94,7 @@ class Run(steps.Run):
         jobs, steps_back = person.jobs, self.random.choice([None, "charge", "ship", "children", "approved"])
         with suppress(OperationTimeout, InvalidRequest, UnknownJob):
             if self.random.random() < 0.35:
-                await jobs.cancel(job)
+                await jobs.cancel(job, force=True)  # these bodies have no clean-up
                 self.world.counts["cancels"] += 1
             if self.random.random() < 0.7:
                 await jobs.retry(job, step=steps_back)
