@@ -10,7 +10,7 @@ from millpond.tasks._rules import batches as todays_batches
 from millpond.tasks._rules import schedules
 from millpond.tasks._rules.port import Repeated
 from millpond.tasks.task import declaration_of
-from tests.sim.tasks.judge import IDS, require, storing_outcome
+from tests.sim.tasks.judge import IDS, Broken, require, storing_outcome
 from tests.sim.tasks.programs import LEVEL_10, app_of, rules_of
 from tests.sim.tasks.world import Process, Sleep
 
@@ -119,7 +119,10 @@ class Caller(Program):
         task = self.random.choice(["plain", "unique", "unique", "limited", "limited", "once", "once"])
         options = self.random.choice([{}, {}, {}, {"delay": 3}, {"debounce": 2}, {"id": task}, {"ttl": 5}])
         keeps = {"keeps_existing": True} if "id" in options and not self.is_earlier else {}
-        job = await self.jobs.enqueue(self.call(task, **options), is_named="id" in options, **keeps)
+        try:
+            job = await self.jobs.enqueue(self.call(task, **options), is_named="id" in options, **keeps)
+        except InvalidRequest as error:
+            raise Broken(IDS, error.reason) from error
         self.judge.told.append(job.id)
 
     async def share_id(self):
