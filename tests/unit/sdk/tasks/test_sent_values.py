@@ -272,6 +272,14 @@ class Chat:
         self.turns[0]["role"] = "user"
 
 
+class Cart:
+    def __init__(self):
+        self.total = 0
+
+    def add(self):
+        self.total += 5
+
+
 def capturing(history):
     return lambda: remember("why?", history)
 
@@ -286,6 +294,7 @@ def remember(question, history):
         (lambda: partial(remember, "why?", []), "history"),
         (lambda: partial(remember, "why?", history=["hello"]), "history"),
         (lambda: partial(Chat().ask), "self"),
+        (lambda: partial(Cart().add), "self"),
         (lambda: partial({1}.add, 2), "self"),
         (lambda: partial([2, 1].sort), "self"),
         (lambda: partial(lambda pair: setattr(pair[1], "name", "Ann"), (1, Patch())), "pair"),

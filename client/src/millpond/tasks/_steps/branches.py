@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
-import sysconfig
 import time
 from collections.abc import Iterable, Iterator
 from contextvars import Context, ContextVar
@@ -18,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.tasks._raised import running_branch, running_step
+from millpond.tasks._steps.changes import LIBRARIES
 
 T = TypeVar("T")
 
@@ -41,8 +41,6 @@ _JOINS: Final = {
 """The coroutines in which a task waits for other tasks of its job, and so is not busy."""
 _LOCKS: Final = {"Lock.acquire", "Semaphore.acquire", "Queue.get", "Queue.put", "Queue.join"}
 """The coroutines in which a task may wait for its own job or for another, as at a pool of connections."""
-_LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
-"""The directories of the standard library and of installed packages."""
 
 
 class Busy(NamedTuple):
@@ -136,7 +134,7 @@ def _is_of_program(frame: FrameType, package: str) -> bool:
     module = str(frame.f_globals.get("__name__")).partition(".")[0]
     if module == package:
         return True
-    return not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
+    return not (module == "millpond" or frame.f_code.co_filename.startswith(LIBRARIES))
 
 
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:

@@ -1,11 +1,11 @@
 """Finds the arguments that a step's function has changed. A later pass does not run the function, so its body
 would miss the change.
 
-Before the function runs, a snapshot notes which parts each list, dict, set and model has. It copies and
+Before the function runs, a snapshot notes which parts each container, model and object has. It copies and
 encodes nothing, and calls no `__eq__` of the program.
 
 It covers `self` and what a lambda or a function within the body captures, and the outer parts first. It
-misses changes within objects of other classes, and beyond the first items of a long container. Of a Django
+misses changes within the objects of libraries, and beyond the first items of a long container. Of a Django
 model it covers only the primary key, since a replay reads the other fields from the database.
 
 Private fields and global objects may change: a replay does not reset them, so they are caches or connections.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+import sysconfig
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
@@ -30,6 +31,9 @@ PARTS_MAX: Final = 1000
 """The most parts that a snapshot notes. Outer parts come first, and one container gets at most half of what
 is left. Of a container that has more, the length still counts.
 """
+
+LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+"""The directories of the standard library and of installed packages."""
 
 _SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 _NOT_LOADED: Final = object()
@@ -47,6 +51,17 @@ def _public_fields(kind: type) -> Collection[str]:
 
 
 _fields_of: Final[Callable[[type], Collection[str]]] = lru_cache(maxsize=1000)(_public_fields)
+
+
+def _is_of_program(kind: type) -> bool:
+    """Whether the program defines a class that is neither an ORM's nor an exception."""
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None) or LIBRARIES[0]
+    bases = {base.__module__.partition(".")[0] for base in kind.__mro__}
+    is_plain = bases.isdisjoint(("millpond", "sqlalchemy")) and not issubclass(kind, type | BaseException)
+    return is_plain and not (file.startswith(LIBRARIES) or hasattr(kind, "__mapper__"))
+
+
+_is_own_class: Final[Callable[[type], bool]] = lru_cache(maxsize=1000)(_is_of_program)
 
 
 def copies_among(args: tuple[object, ...], kwargs: dict[str, object]) -> list[int | str]:
@@ -146,6 +161,8 @@ def _contents(value: Any, count: int) -> tuple[int, list[object]]:
         if issubclass(type(value), kind):  # a subclass may compute its items
             return kind.__len__(value), list(islice(kind.__iter__(value), count))
     names = list(islice(_fields_of(type(value)), count))
+    if not names and _is_own_class(type(value)):
+        names = [name for name in islice(getattr(value, "__dict__", ()), count) if not name.startswith("_")]
     if names and (state := getattr(value, "__dict__", None)):  # reading an attribute may query a database
         return 0, [state.get(name, _NOT_LOADED) for name in names]
     return 0, [getattr(value, name, None) for name in names]
