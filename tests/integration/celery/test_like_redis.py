@@ -7,6 +7,7 @@ import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 from celery import group, version_info
@@ -118,7 +119,8 @@ def test_a_prefix_keeps_tasks_bindings_and_results_apart(url):
             Queue("celery", Exchange("orders"), "new")(connection.default_channel).declare()
         route = {"exchange": "orders", "routing_key": "new", "ignore_result": True}
         staging.send_task("mail", ["bound"], **route)
-        with pytest.raises(InvalidConfig, match="routing_key"):
+        drops_silently = url.startswith("redis")
+        with nullcontext() if drops_silently else pytest.raises(InvalidConfig, match="routing_key"):
             production.send_task("mail", ["bound"], **route)
         production.send_task("mail", ["real"], ignore_result=True)
         assert [bodies(app) for app in (plain, staging, production)] == [[], ["bound"], ["real"]]

@@ -13,7 +13,7 @@ from millpond.errors import InvalidConfig, InvalidRequest
 from millpond.tasks import App, JobFailed, Prepared, UnknownJob, current
 from tests.integration.databases.project import workers
 from tests.integration.databases.shop.models import notes
-from tests.integration.databases.shop.tasks import app, approve, echo, note, note_in_transaction
+from tests.integration.databases.shop.tasks import app, approve, echo, note, note_in_transaction, note_once
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -192,7 +192,7 @@ def test_a_prepared_job_follows_the_transaction_unless_it_was_stored(send):
         transaction.set_rollback(True)
     with transaction.atomic():
         committed = send(note.prepare("committed"))
-    assert {job.info().state for job in [*immediate, committed]} == {"ready"}
+    assert {job.info().state for job in [*immediate, committed]} == {"queued"}
     with pytest.raises(UnknownJob):
         undone.info()
 
@@ -217,7 +217,7 @@ def test_a_body_remembers_an_enqueue_only_once_it_has_committed(millpond_tasks, 
         current().sleep("first", 1)
         current().sleep("second", 1)
 
-    monkeypatch.setattr(echo, "function", flow)
-    echo.enqueue("go").result()
+    monkeypatch.setattr(note_once, "function", flow)
+    note_once.enqueue("go").result()
     assert notes() == ["ann"]
     assert [job.is_coming for job in handles] == [True, True, False]

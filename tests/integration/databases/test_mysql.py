@@ -157,5 +157,6 @@ def test_a_worker_runs_what_is_committed_however_large(shop, cluster):
 def test_a_test_can_relay_inside_its_own_transaction(mysql, name, millpond_tasks):
     mysql.query(f"CREATE DATABASE {name}")
     with with_django(app := App(name), mysql.port, "REPEATABLE READ") as begin, begin() as outbox:
+        connections[outbox].atomic_blocks[0]._from_testcase = True  # as Django's TestCase marks it
         assert app.task(lambda: 7).using(outbox=outbox).enqueue().result() == 7
     app.tasks.clear()
