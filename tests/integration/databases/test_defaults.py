@@ -210,7 +210,7 @@ def test_the_handle_of_a_reused_id_raises_after_the_commit():
 def test_a_body_remembers_an_enqueue_only_once_it_has_committed(millpond_tasks, monkeypatch):
     rollbacks, handles = [False, False, True], []
 
-    def flow(*_):
+    def flow(text):
         with transaction.atomic():
             handles.append(note.using(id="from a body").enqueue("ann"))
             transaction.set_rollback(rollbacks.pop())
