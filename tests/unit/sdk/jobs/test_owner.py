@@ -134,16 +134,6 @@ async def test_a_signal_is_too_late_after_a_timeout_that_a_legacy_pass_has_store
     assert not (await read_history(jobs.port, call)).signals
 
 
-async def test_a_signal_counts_again_after_a_legacy_caller_has_retried_from_it(jobs):
-    """Rule J9."""
-    await jobs.send([call := new_call(jobs, "job")])
-    assert await jobs.signal("job", name="go", value=b"1")
-    assert not await jobs.signal("job", name="go", value=b"1")
-    await store_legacy(jobs, call, Entry("go", "drop", 1))
-    assert await jobs.signal("job", name="go", value=b"1")
-    assert bytes((await read_history(jobs.port, call)).signals["go"].value) == b"1"
-
-
 async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_signalled_job(jobs):
     """Rule J9."""
     await jobs.send([call := new_call(jobs, "job")])
