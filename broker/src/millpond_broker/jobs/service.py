@@ -209,7 +209,8 @@ class JobOwners:
             if (is_of_app or name == queue.name) and queue.name in queue.queues:
                 count += await self._queues.growth.count_unsettled(topic, queue.name)
         without_message = encode_json(CountJobs("any", Selection(("scheduled", "queued"))))
-        for number in range(len(doomed.partitions)) if app and doomed.config.key_index else ():
+        has_owners = app is not None and doomed.config.key_index == "true"
+        for number in range(len(doomed.partitions)) if has_owners else ():
             (encoded,) = decode_answers(await self._ask(Decide(doomed.topic_id, number, [without_message])))
             if not isinstance(answer := decode_answer(encoded), Counted):
                 raise BrokerNotReady(reason=f"the jobs in {name!r} are still being counted")
