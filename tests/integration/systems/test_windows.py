@@ -110,7 +110,7 @@ def test_consume_ends_quietly_when_its_reader_does(laptop):
 
 def test_a_process_that_dies_is_replaced_and_its_job_is_tried_again(laptop):
     laptop.send(b"job")
-    words = "work", laptop.topic, "programs:crash_once", "--group", laptop.topic, "--retries", "0.01"
+    words = "work", laptop.topic, "programs:crash_once", "--group", laptop.topic, "--retries", "0.01s"
     with laptop.started("-m", "millpond", *words, "--processes", "1") as process:
         assert process.stdout.readline().strip() == b"3"
     assert laptop.topic.encode() in laptop.command("queue list -o json")
