@@ -366,13 +366,6 @@ class Pass:
         self._latest_expiry += 1
         self.pending.append(replace(entry, index=self._latest_expiry))
 
-    def has_left_path(self, expired: Entry) -> bool:
-        """Whether the body has left out a call that an earlier pass made after this expiry (rule J11)."""
-        later = {name for name, entry in self.history.steps.items() if entry.turn > expired.after}
-        if expired.expiry is not None:
-            later.add(expired.expiry.next_step)
-        return not later.issubset(self._begun)
-
     def bind(self, names: Iterable[str]) -> None:
         """Make the held failures of these steps final, since the body has gone on from them."""
         for name in names:

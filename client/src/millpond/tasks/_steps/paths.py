@@ -99,6 +99,10 @@ class Path:
     def _is_removed(self, name: str) -> bool:
         return not self._removed.isdisjoint(self._declared_as(name))
 
+    def _is_renamed(self, name: str) -> bool:
+        former = (old for names in list(self._former.values()) for old in names)
+        return any(name == old or (old.endswith("*") and name.startswith(old[:-1])) for old in former)
+
     def take_removed(self) -> list[Entry]:
         """Return the stored calls that are declared as removed, if there is a new declaration."""
         if not self._has_new_removal:
@@ -154,6 +158,13 @@ class Path:
 
     def _is_settled(self, name: str) -> bool:
         return name in self._rules.called or self._is_removed(name)
+
+    def has_left(self, expired: Entry) -> bool:
+        """Whether the body has left out a call that an earlier pass made after this expiry."""
+        later = {name for name, entry in self._rules.history.steps.items() if entry.turn > expired.after}
+        if expired.expiry is not None and not self._is_renamed(expired.expiry.next_step):
+            later.add(expired.expiry.next_step)  # which may never have been stored
+        return not all(map(self._is_settled, later))
 
     def is_at_removed_refusal(self) -> bool:
         """Whether a removed call has raised JobCancelled, and all unreached calls have followed from that."""

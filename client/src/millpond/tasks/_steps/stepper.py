@@ -381,7 +381,7 @@ class Stepper:
             self.end(stop)
 
     def _stop_for_other_path(self) -> Stop | None:
-        missed = (expiry.name for expiry in self.unrepeated.values() if self.rules.has_left_path(expiry))
+        missed = (expiry.name for expiry in self.unrepeated.values() if self.path.has_left(expiry))
         name = next(missed, None)
         if name is None:
             return None
