@@ -106,6 +106,10 @@ def test_a_rare_wild_body_sees_the_same_in_every_pass(seed):
     assert not report_of(seed, is_calm=False).broken
 
 
+def test_a_new_call_lends_no_permit_once_the_stored_call_is_reached():
+    assert not report_of(7400171).broken
+
+
 @pytest.mark.parametrize("seed", [332, 1215, 1244])
 def test_a_cancelled_function_that_has_returned_doubles_no_output(seed):
     assert not report_of(seed, is_calm=True).broken

@@ -291,11 +291,11 @@ class TaskBranch:
             with self._stepper.activity.waiting():
                 await self._loans.take_back()
 
-    async def pause_for_others(self, _skipped: Entry, quiet_s: float) -> Others:
+    async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
         await asyncio.sleep(CATCH_UP_POLL_SECONDS)
         await let_others_run()
         stepper = self._stepper
-        if stepper.activity.active > stepper.path.held_calls:
+        if stepper.activity.active > stepper.path.held_calls or skipped.name in stepper.rules.called:
             return "busy"
         busy = await branches.busy_branches(self._on_loop.job, stepper.environment.package)
         if busy.any is not None and (busy.beside_locks is None or quiet_s > LEND_SECONDS):
