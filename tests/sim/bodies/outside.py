@@ -24,6 +24,23 @@ class _Selector:
         return []
 
 
+class _Numbered:
+    """asyncio keeps futures in sets, whose order would otherwise depend on addresses and not on the seed."""
+
+    def __init__(self, loop, *args, **options):
+        self.number = next(loop.numbers)
+        super().__init__(*args, loop=loop, **options)
+
+    def __hash__(self):
+        return self.number
+
+
+class _Task(_Numbered, asyncio.Task): ...
+
+
+class _Future(_Numbered, asyncio.Future): ...
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """Its clock jumps to the next timer. A function for a thread runs at once, and says how long it takes."""
 
@@ -33,6 +50,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.now = 0.0
         self.thread_seconds = 0.0
         self.threads = set()
+        self.numbers = count()
+        self.set_task_factory(_Task)
+
+    def create_future(self):
+        return _Future(self)
 
     def time(self):
         return self.now
