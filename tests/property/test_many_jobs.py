@@ -7,6 +7,7 @@ import pytest
 from millpond._jobs.backend_types import Put
 from millpond._jobs.call import NULL, TaskCall
 from millpond._jobs.status import Status, put_of
+from millpond._transport.admin.topics import delete_topic
 from millpond.errors import QueueFull
 from millpond.receipts import Outcome
 from millpond.tasks import TaskAdmin
@@ -112,7 +113,7 @@ def test_jobs_that_have_taken_the_offsets_of_scanned_ones_are_not_cancelled():
             await send(tasks, [f"old-{number}" for number in range(20)])
             found = await scanned(tasks, "queued")
             partitions = len(client.connection.view.topics[TOPIC].partitions)
-            await client.admin.delete_topic(TOPIC)
+            await delete_topic(client.connection, TOPIC, client.connection.deadline(None), discards_jobs=True)
             await client.admin.create_topic(TOPIC, partitions=partitions)
             await send(tasks, [f"new-{number}" for number in range(60)])
             await tasks.change(found, "cancel")

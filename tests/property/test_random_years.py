@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import Options
 from millpond.backup import back_up, restore
+from millpond.tasks.admin import TaskAdmin
 from tests.sim.cluster.days import DAY, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import play, values_of
@@ -121,6 +122,8 @@ class Year:
             self.delayed_jobs += 1
 
     async def restore(self, backup):
+        async with TaskAdmin(self.client, "shop") as tasks:
+            await tasks.delete(force=True)
         for topic in [topic for topic in self.world.image.topic_ids if not topic.startswith("_")]:
             if topic in self.world.image.topic_ids:  # otherwise it went with its main topic
                 await self.client.admin.delete_topic(topic)
