@@ -1,8 +1,9 @@
 """Request and reply: messages that a worker answers. `Producer.request` sends them.
 
-Replies come through one topic for the whole cluster, REPLIES, which the first request creates. Each
-requesting producer reads one of its partitions, from the end, before it sends its first request. Nobody has
-to clean up after a program that died: its requests expire, and replies are kept for some minutes only.
+Replies come through a topic that the first request creates: one for each principal, or REPLIES in an
+unsecured cluster. Each requesting producer reads one of its partitions, from the end, before it sends its
+first request. Nobody has to clean up after a program that died: its requests expire, and replies are kept for
+some minutes only.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, Value, decode_with
+from millpond._transport.admin.access import identify
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
 from millpond._transport.producer.expiry import expiring
@@ -40,19 +42,14 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.record import Headers, Record
+from millpond.wire.replies import OWN_PARTITIONS, SETTINGS, replies_of
 
 PARTITIONS: Final = 8
-"""The partitions of the reply topic. A requester reads every reply in its partition, also those for other
+"""The partitions of REPLIES. A requester reads every reply in its partition, also those for other
 requesters. So with many requesters, add partitions.
 """
 REPLICAS: Final = 2
 """Enough replicas to survive a broker failure. A third would make each request slower on busy brokers."""
-SETTINGS: Final = {
-    "retention_ms": str(10 * 60_000),
-    "segment_bytes": str(16 << 20),
-    "flush": "interval",
-}
-"""Settings of the reply topic. A reply is read at once or never, so it is not worth an fsync."""
 EXPIRY_MARGIN_SECONDS: Final = 1.0
 """A request expires this long after its time-out, because the requester's and worker's clocks may differ."""
 
@@ -142,39 +139,41 @@ class Requests:
 
     async def _start_reading_replies(self, deadline: Deadline) -> None:
         """Start reading one partition of the reply topic from its end, and set the reply address."""
-        topic = await self._ensure_reply_topic(deadline)
+        caller = await identify(self._connection, deadline)
+        name = replies_of(caller.name) if caller.secured else REPLIES
+        topic = await self._ensure_reply_topic(name, deadline)
         led = [each.partition for each in topic.partitions if each.leader is not None]
         number = random.choice(led or range(len(topic.partitions)))  # noqa: S311 - spreads askers, guards nothing
         replies: Consumer[bytes | None, bytes | None] = Consumer(
             self._connection,
-            REPLIES,
+            name,
             partitions=[number],
             start="end",
             on_gap="warn",
             trouble_timeout=math.inf,
         )
         await replies
-        self._address = f"{REPLIES}/{number}".encode()
+        self._address = f"{name}/{number}".encode()
         self._tasks.start(self._read(replies), "replies")
         self._replies = replies
 
-    async def _ensure_reply_topic(self, deadline: Deadline) -> TopicView:
+    async def _ensure_reply_topic(self, name: str, deadline: Deadline) -> TopicView:
         try:
-            return await self._connection.topic(REPLIES, deadline)
+            return await self._connection.topic(name, deadline)
         except UnknownTopic:
             pass
         try:
             return await create_topic(
                 self._connection,
-                REPLIES,
+                name,
                 deadline,
-                partitions=PARTITIONS,
+                partitions=PARTITIONS if name == REPLIES else OWN_PARTITIONS,
                 replicas=min(REPLICAS, len(self._connection.view.brokers)),
                 min_insync=1,
                 config=SETTINGS,
             )
         except TopicExists:  # another requester created it first
-            return await self._connection.topic(REPLIES, deadline)
+            return await self._connection.topic(name, deadline)
 
     async def _read(self, replies: Consumer[bytes | None, bytes | None]) -> None:
         """Pass replies to their requests until the producer is closed or the topic is deleted."""

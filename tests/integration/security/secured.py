@@ -71,7 +71,7 @@ class Secured:
         if rules:
             await self.allow(*rules)
         for party, names in (members or {}).items():
-            await admin.add_members(party, *names)
+            await admin.add_members(party, *names, adopt=True)
         for name in {rule[0] for rule in rules} | {
             name for names in (members or {}).values() for name in names
         }:

@@ -10,6 +10,8 @@ import millpond
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.receipts import Outcome
 from millpond.v1 import schedules_pb2
+from millpond.wire.companions import REPLIES
+from millpond.wire.replies import OWN_PARTITIONS, SETTINGS, replies_of
 from millpond.wire.schedules import partition_of
 from millpond_broker.core.queues import outcomes
 from tests.integration.security.calls import answer
@@ -37,6 +39,50 @@ async def test_leaving_a_tenant_opens_no_topic(cluster: Secured, subject: str) -
             await values(bob, topic)
 
 
+async def test_a_new_tenant_starts_empty_unless_it_adopts_its_names(cluster: Secured) -> None:
+    admin = cluster.admin.admin
+    await cluster.prepare("billing.invoices", "g")
+    await admin.alter_queue("billing.invoices", "mail.senders")
+    async with cluster.admin.consumer("billing.invoices", group="audit.readers") as consumer:
+        await consumer.poll(max_records=1, timeout=60)
+        await consumer.commit()
+    for name in ("billing", "mail", "audit", "tasks", "mqtt"):
+        with pytest.raises(InvalidRequest):
+            await admin.add_members(f"tenant:{name}", "shop")
+    await admin.add_members("tenant:bill", "other")
+    await admin.add_members("tenant:billing", "shop", adopt=True)
+    await admin.add_members("tenant:billing", "bob")
+    assert (await admin.list_members()).keys() == {"tenant:bill", "tenant:billing"}
+
+
+@pytest.mark.parametrize("prefix", ["", "acme."])
+async def test_a_requester_reads_only_its_own_replies(cluster: Secured, prefix: str) -> None:
+    admin = cluster.admin.admin
+    if prefix:
+        await admin.add_members("tenant:acme", "payroll", "shop", "office")
+    await admin.create_topic(f"{prefix}salaries", partitions=1)
+    await cluster.allow(
+        *((name, "read", "topic", prefix + REPLIES) for name in ("payroll", "shop")),
+        ("payroll", "write", "topic", f"{prefix}salaries"),
+        ("office", "read", "topic", f"{prefix}salaries"),
+        ("office", "read", "group", f"{prefix}office"),
+        ("office", "write", "topic", prefix + REPLIES),
+    )
+    payroll, shop, office = [await cluster.client(name) for name in ("payroll", "shop", "office")]
+    async with office.worker("salaries", group="office") as worker, payroll.producer() as producer:
+        serving = asyncio.create_task(worker.run(lambda _: b"9000"))
+        assert await producer.request("salaries", b"ann", timeout=60) == b"9000"
+    await serving
+    assert await values(payroll, replies_of("payroll")) == [b"9000"]
+    for other in (shop, office):
+        with pytest.raises(Forbidden):
+            await values(other, replies_of("payroll"))
+    with pytest.raises(Forbidden):
+        await shop.admin.create_topic(replies_of("shop"), partitions=50)
+    with pytest.raises(Forbidden):
+        await shop.admin.create_topic(replies_of("bob"), partitions=OWN_PARTITIONS, config=SETTINGS)
+
+
 async def test_a_rule_for_everybody_keeps_a_principal_with_a_token_in_its_tenant(cluster: Secured) -> None:
     admin = cluster.admin.admin
     await admin.add_members("tenant:acme", "bob", "carol")
@@ -62,7 +108,7 @@ async def test_a_tenant_has_no_companion_of_a_topic_with_its_name(
     await admin.create_topic("acme", partitions=1)
     async with cluster.admin.producer() as producer:
         await producer.send("acme", b"of the operator", priority="high")
-    await admin.add_members("tenant:acme", "shop")
+    await admin.add_members("tenant:acme", "shop", adopt=True)
     await cluster.allow(("tenant:acme", "administer", "topic", "*"), ("clerk", "administer", "topic", "acme"))
     shop, clerk = await cluster.client("shop"), await cluster.client("clerk")
     assert await values(clerk, "acme.high") == [b"of the operator"]

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
+from millpond.wire.replies import OWN_PARTITIONS, SETTINGS, without_principal
 from millpond_broker.core.access.rules import Kind, Operation
 
 _DESCRIBE, _VIEW, _READ, _WRITE, _ADMINISTER = Operation
@@ -57,11 +58,16 @@ class MethodRights(NamedTuple):
     """The operation needed for each topic in the request's list. If one topic is refused, the others are
     still served.
     """
-    unless: Unless | None = None
+    unless: tuple[Unless, ...] = ()
     """The requests that need other rights than `needs`."""
     note: str = ""
     """A remark for this method's row in docs/reference/rights.md."""
     read_only: WhenReadOnly = WhenReadOnly.REFUSED
+
+
+def _creates_reply_topic(request: Any) -> bool:
+    is_usual = request.partitions == OWN_PARTITIONS and dict(request.config) == SETTINGS
+    return is_usual and without_principal(request.name) != request.name
 
 
 def _served(row: MethodRights) -> MethodRights:
@@ -112,8 +118,11 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "OffsetService/ListOffsets": _served(MethodRights(each=_DESCRIBE)),
         "AdminService/CreateTopic": MethodRights(
             (_topic(_ADMINISTER, "name"),),
-            unless=Unless(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
-            note="a companion topic: write to the topic that it belongs to",
+            unless=(
+                Unless(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
+                Unless(_creates_reply_topic, (_topic(_READ, "name"),)),
+            ),
+            note="a companion topic: write to the topic that it belongs to; one's own reply topic: read",
         ),
         "AdminService/CheckTopic": _served(MethodRights((_topic(_DESCRIBE, "declared.name"),))),
         "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
@@ -128,7 +137,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/RemoveVoter": _served(_ADMINISTRATOR),
         "AdminService/Balance": _served(
             _ADMINISTRATOR._replace(
-                unless=Unless(lambda request: not request.ListFields(), _SEES_ALL.needs),
+                unless=(Unless(lambda request: not request.ListFields(), _SEES_ALL.needs),),
                 note="to only ask: view it",
             )
         ),
@@ -138,9 +147,11 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/ListQueues": _served(MethodRights(note=_FILTERED_NOTE)),
         "AdminService/AlterQueue": MethodRights(
             (_group(_ADMINISTER), _topic(_READ, "topic")),
-            unless=Unless(
-                lambda request: "depth" in request.set,
-                (_group(_ADMINISTER), _topic(_ADMINISTER, "topic")),
+            unless=(
+                Unless(
+                    lambda request: "depth" in request.set,
+                    (_group(_ADMINISTER), _topic(_ADMINISTER, "topic")),
+                ),
             ),
             note="`depth` can stop producers: administer the topic",
         ),
@@ -210,7 +221,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ScheduleService/Scan": _served(
             MethodRights(
                 (_topic(_VIEW, "topic_id"),),
-                unless=Unless(lambda request: not request.topic_id, ()),
+                unless=(Unless(lambda request: not request.topic_id, ()),),
                 note="without a topic: shows those that the caller may view",
             )
         ),
@@ -225,15 +236,17 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "SchemaService/Delete": MethodRights((_topic(_ADMINISTER, "subject"),)),
         "SchemaService/DescribeSettings": _served(
             MethodRights(
-                (_topic(_DESCRIBE, "subject"),), unless=Unless(lambda request: not request.subject, ())
+                (_topic(_DESCRIBE, "subject"),), unless=(Unless(lambda request: not request.subject, ()),)
             )
         ),
         "SchemaService/ChangeSettings": MethodRights(
             (_topic(_ADMINISTER, "subject"),),
             # Schema ids are shared by the whole cluster.
-            unless=Unless(
-                lambda request: not request.subject or request.mode.upper() == "IMPORT",
-                (RequiredRight(_ADMINISTER, Kind.CLUSTER),),
+            unless=(
+                Unless(
+                    lambda request: not request.subject or request.mode.upper() == "IMPORT",
+                    (RequiredRight(_ADMINISTER, Kind.CLUSTER),),
+                ),
             ),
             note="those of all subjects, and mode IMPORT: administer the cluster",
         ),
@@ -257,9 +270,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
 
 def required_rights(row: MethodRights, request: Message) -> tuple[RequiredRight, ...]:
     """Return the rights that this request needs."""
-    if row.unless is not None and row.unless.applies(request):
-        return row.unless.needs
-    return row.needs
+    return next((each.needs for each in row.unless if each.applies(request)), row.needs)
 
 
 def field_values(message: Any, path: str) -> Iterator[str | bytes]:

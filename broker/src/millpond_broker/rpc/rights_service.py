@@ -19,6 +19,7 @@ from millpond_broker.broker import Broker
 from millpond_broker.core.access.issuers import is_group, is_local
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import TENANT, Kind, Operation, Resource, Rule
+from millpond_broker.core.access.tenants import check_starts_empty
 from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, ChangeRules, Command, RuleTexts
 from millpond_broker.core.metadata.subjects import subject_warnings
 from millpond_broker.rpc.admin import CHANGE_BYTES_MAX
@@ -56,6 +57,9 @@ class RightsService:
         )
 
     async def _change_members(self, request: pb.ChangeMembersRequest) -> pb.RightsChanged:
+        image = self._broker.metadata()
+        if request.added and not (request.adopt or image.role.is_read_only):
+            check_starts_empty(image, request.party)
         return await self._propose_change(
             ChangeMembers(request.party, tuple(request.added), tuple(request.removed)), request.added
         )

@@ -18,6 +18,7 @@ from millpond._definitions.reading import Definitions, Settings
 from millpond._transport.admin import rights as calls
 from millpond.client import Client
 from millpond_broker.core.access.rules import ROLE, TENANT, Rule, prefix_of
+from millpond_broker.core.access.tenants import check_starts_empty
 from millpond_broker.core.metadata import rights
 from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, ChangeRules
 
@@ -122,12 +123,16 @@ def _change_members(
 ) -> None:
     async def send(client: Client) -> None:
         deadline = client.connection.deadline(None)
-        await calls.change_members(client.connection, party, deadline, added=added, removed=removed)
+        await calls.change_members(
+            client.connection, party, deadline, added=added, removed=removed, adopt=True
+        )
 
     details = ("it loses its own rules and its roles",) if party.startswith(TENANT) else ()
     changes = [Change("create", "member", f"{name} of {party}") for name in added]
     changes += [Change("remove", "member", f"{name} of {party}", details) for name in removed]
     with plan.at(place):
+        if added:  # the file's own topics are created first, and belong to the tenant
+            check_starts_empty(plan.before.image, party)
         plan.add(
             place, changes, rights.change_members(plan.image, 0, ChangeMembers(party, added, removed)), send
         )

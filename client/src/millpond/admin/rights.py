@@ -184,20 +184,25 @@ class RightsAdmin:
             warning=found.warning,
         )
 
-    async def add_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
+    async def add_members(
+        self, party: str, *principals: str, adopt: bool = False, timeout: Duration | None = None
+    ) -> None:
         """Add principals to a role or tenant.
 
         Args:
             party: `role:NAME` or `tenant:NAME`. It is created if it does not exist.
             *principals: The names of the principals to add. A principal can belong to at most one tenant.
+            adopt: Whether a new tenant takes over the existing topics and groups whose names have its prefix.
             timeout: Seconds to wait. None uses the client's timeout.
 
         Raises:
             InvalidRequest: A name is invalid, a principal already belongs to another tenant, or there would
-                be too many members, roles or tenants.
+                be too many members, roles or tenants. Also if a new tenant's prefix is in use.
         """
         deadline = self._connection.deadline(timeout)
-        _warn(await calls.change_members(self._connection, party, deadline, added=principals))
+        if not adopt:
+            await calls.check_no_groups(self._connection, party, deadline)
+        _warn(await calls.change_members(self._connection, party, deadline, added=principals, adopt=adopt))
 
     async def remove_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
         """Remove principals from a role or tenant.

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/rights.proto\x12\x0bmillpond.v1\"L\n\nAccessRule\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\"f\n\x12\x43hangeRulesRequest\x12&\n\x05\x61\x64\x64\x65\x64\x18\x01 \x03(\x0b\x32\x17.millpond.v1.AccessRule\x12(\n\x07removed\x18\x02 \x03(\x0b\x32\x17.millpond.v1.AccessRule\"2\n\rRightsChanged\x12\x0f\n\x07version\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"E\n\x14\x43hangeMembersRequest\x12\r\n\x05party\x18\x01 \x01(\t\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x02 \x03(\t\x12\x0f\n\x07removed\x18\x03 \x03(\t\"\x12\n\x10ListRulesRequest\"q\n\x11ListRulesResponse\x12&\n\x05rules\x18\x01 \x03(\x0b\x32\x17.millpond.v1.AccessRule\x12#\n\x07parties\x18\x02 \x03(\x0b\x32\x12.millpond.v1.Party\x12\x0f\n\x07version\x18\x03 \x01(\x03\"&\n\x05Party\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07members\x18\x02 \x03(\t\"U\n\x11TestAccessRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\"m\n\x12TestAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12%\n\x04rule\x18\x02 \x01(\x0b\x32\x17.millpond.v1.AccessRule\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07warning\x18\x04 \x01(\t\"\x97\x01\n\x12\x43hangeQuotaRequest\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\x35\n\x03set\x18\x02 \x03(\x0b\x32(.millpond.v1.ChangeQuotaRequest.SetEntry\x12\r\n\x05unset\x18\x03 \x03(\t\x1a*\n\x08SetEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x17\n\x15\x44\x65scribeQuotasRequest\"Q\n\x16\x44\x65scribeQuotasResponse\x12&\n\x06limits\x18\x01 \x03(\x0b\x32\x16.millpond.v1.UsedLimit\x12\x0f\n\x07version\x18\x02 \x01(\x03\"`\n\tUsedLimit\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\t\x12\x0c\n\x04used\x18\x03 \x01(\x04\x12\x0f\n\x07maximum\x18\x04 \x01(\x04\x12\x14\n\x0cthrottled_ms\x18\x05 \x01(\x04\x32\xed\x03\n\rRightsService\x12J\n\x0b\x43hangeRules\x12\x1f.millpond.v1.ChangeRulesRequest\x1a\x1a.millpond.v1.RightsChanged\x12N\n\rChangeMembers\x12!.millpond.v1.ChangeMembersRequest\x1a\x1a.millpond.v1.RightsChanged\x12J\n\tListRules\x12\x1d.millpond.v1.ListRulesRequest\x1a\x1e.millpond.v1.ListRulesResponse\x12M\n\nTestAccess\x12\x1e.millpond.v1.TestAccessRequest\x1a\x1f.millpond.v1.TestAccessResponse\x12J\n\x0b\x43hangeQuota\x12\x1f.millpond.v1.ChangeQuotaRequest\x1a\x1a.millpond.v1.RightsChanged\x12Y\n\x0e\x44\x65scribeQuotas\x12\".millpond.v1.DescribeQuotasRequest\x1a#.millpond.v1.DescribeQuotasResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/rights.proto\x12\x0bmillpond.v1\"L\n\nAccessRule\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\"f\n\x12\x43hangeRulesRequest\x12&\n\x05\x61\x64\x64\x65\x64\x18\x01 \x03(\x0b\x32\x17.millpond.v1.AccessRule\x12(\n\x07removed\x18\x02 \x03(\x0b\x32\x17.millpond.v1.AccessRule\"2\n\rRightsChanged\x12\x0f\n\x07version\x18\x01 \x01(\x03\x12\x10\n\x08warnings\x18\x02 \x03(\t\"T\n\x14\x43hangeMembersRequest\x12\r\n\x05party\x18\x01 \x01(\t\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x02 \x03(\t\x12\x0f\n\x07removed\x18\x03 \x03(\t\x12\r\n\x05\x61\x64opt\x18\x04 \x01(\x08\"\x12\n\x10ListRulesRequest\"q\n\x11ListRulesResponse\x12&\n\x05rules\x18\x01 \x03(\x0b\x32\x17.millpond.v1.AccessRule\x12#\n\x07parties\x18\x02 \x03(\x0b\x32\x12.millpond.v1.Party\x12\x0f\n\x07version\x18\x03 \x01(\x03\"&\n\x05Party\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07members\x18\x02 \x03(\t\"U\n\x11TestAccessRequest\x12\x11\n\tprincipal\x18\x01 \x01(\t\x12\x11\n\toperation\x18\x02 \x01(\t\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04name\x18\x04 \x01(\t\"m\n\x12TestAccessResponse\x12\x0f\n\x07\x61llowed\x18\x01 \x01(\x08\x12%\n\x04rule\x18\x02 \x01(\x0b\x32\x17.millpond.v1.AccessRule\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x0f\n\x07warning\x18\x04 \x01(\t\"\x97\x01\n\x12\x43hangeQuotaRequest\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\x35\n\x03set\x18\x02 \x03(\x0b\x32(.millpond.v1.ChangeQuotaRequest.SetEntry\x12\r\n\x05unset\x18\x03 \x03(\t\x1a*\n\x08SetEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x17\n\x15\x44\x65scribeQuotasRequest\"Q\n\x16\x44\x65scribeQuotasResponse\x12&\n\x06limits\x18\x01 \x03(\x0b\x32\x16.millpond.v1.UsedLimit\x12\x0f\n\x07version\x18\x02 \x01(\x03\"`\n\tUsedLimit\x12\x0f\n\x07subject\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\t\x12\x0c\n\x04used\x18\x03 \x01(\x04\x12\x0f\n\x07maximum\x18\x04 \x01(\x04\x12\x14\n\x0cthrottled_ms\x18\x05 \x01(\x04\x32\xed\x03\n\rRightsService\x12J\n\x0b\x43hangeRules\x12\x1f.millpond.v1.ChangeRulesRequest\x1a\x1a.millpond.v1.RightsChanged\x12N\n\rChangeMembers\x12!.millpond.v1.ChangeMembersRequest\x1a\x1a.millpond.v1.RightsChanged\x12J\n\tListRules\x12\x1d.millpond.v1.ListRulesRequest\x1a\x1e.millpond.v1.ListRulesResponse\x12M\n\nTestAccess\x12\x1e.millpond.v1.TestAccessRequest\x1a\x1f.millpond.v1.TestAccessResponse\x12J\n\x0b\x43hangeQuota\x12\x1f.millpond.v1.ChangeQuotaRequest\x1a\x1a.millpond.v1.RightsChanged\x12Y\n\x0e\x44\x65scribeQuotas\x12\".millpond.v1.DescribeQuotasRequest\x1a#.millpond.v1.DescribeQuotasResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,27 +40,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RIGHTSCHANGED']._serialized_start=223
   _globals['_RIGHTSCHANGED']._serialized_end=273
   _globals['_CHANGEMEMBERSREQUEST']._serialized_start=275
-  _globals['_CHANGEMEMBERSREQUEST']._serialized_end=344
-  _globals['_LISTRULESREQUEST']._serialized_start=346
-  _globals['_LISTRULESREQUEST']._serialized_end=364
-  _globals['_LISTRULESRESPONSE']._serialized_start=366
-  _globals['_LISTRULESRESPONSE']._serialized_end=479
-  _globals['_PARTY']._serialized_start=481
-  _globals['_PARTY']._serialized_end=519
-  _globals['_TESTACCESSREQUEST']._serialized_start=521
-  _globals['_TESTACCESSREQUEST']._serialized_end=606
-  _globals['_TESTACCESSRESPONSE']._serialized_start=608
-  _globals['_TESTACCESSRESPONSE']._serialized_end=717
-  _globals['_CHANGEQUOTAREQUEST']._serialized_start=720
-  _globals['_CHANGEQUOTAREQUEST']._serialized_end=871
-  _globals['_CHANGEQUOTAREQUEST_SETENTRY']._serialized_start=829
-  _globals['_CHANGEQUOTAREQUEST_SETENTRY']._serialized_end=871
-  _globals['_DESCRIBEQUOTASREQUEST']._serialized_start=873
-  _globals['_DESCRIBEQUOTASREQUEST']._serialized_end=896
-  _globals['_DESCRIBEQUOTASRESPONSE']._serialized_start=898
-  _globals['_DESCRIBEQUOTASRESPONSE']._serialized_end=979
-  _globals['_USEDLIMIT']._serialized_start=981
-  _globals['_USEDLIMIT']._serialized_end=1077
-  _globals['_RIGHTSSERVICE']._serialized_start=1080
-  _globals['_RIGHTSSERVICE']._serialized_end=1573
+  _globals['_CHANGEMEMBERSREQUEST']._serialized_end=359
+  _globals['_LISTRULESREQUEST']._serialized_start=361
+  _globals['_LISTRULESREQUEST']._serialized_end=379
+  _globals['_LISTRULESRESPONSE']._serialized_start=381
+  _globals['_LISTRULESRESPONSE']._serialized_end=494
+  _globals['_PARTY']._serialized_start=496
+  _globals['_PARTY']._serialized_end=534
+  _globals['_TESTACCESSREQUEST']._serialized_start=536
+  _globals['_TESTACCESSREQUEST']._serialized_end=621
+  _globals['_TESTACCESSRESPONSE']._serialized_start=623
+  _globals['_TESTACCESSRESPONSE']._serialized_end=732
+  _globals['_CHANGEQUOTAREQUEST']._serialized_start=735
+  _globals['_CHANGEQUOTAREQUEST']._serialized_end=886
+  _globals['_CHANGEQUOTAREQUEST_SETENTRY']._serialized_start=844
+  _globals['_CHANGEQUOTAREQUEST_SETENTRY']._serialized_end=886
+  _globals['_DESCRIBEQUOTASREQUEST']._serialized_start=888
+  _globals['_DESCRIBEQUOTASREQUEST']._serialized_end=911
+  _globals['_DESCRIBEQUOTASRESPONSE']._serialized_start=913
+  _globals['_DESCRIBEQUOTASRESPONSE']._serialized_end=994
+  _globals['_USEDLIMIT']._serialized_start=996
+  _globals['_USEDLIMIT']._serialized_end=1092
+  _globals['_RIGHTSSERVICE']._serialized_start=1095
+  _globals['_RIGHTSSERVICE']._serialized_end=1588
 # @@protoc_insertion_point(module_scope)

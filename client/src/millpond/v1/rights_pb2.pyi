@@ -35,14 +35,16 @@ class RightsChanged(_message.Message):
     def __init__(self, version: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangeMembersRequest(_message.Message):
-    __slots__ = ("party", "added", "removed")
+    __slots__ = ("party", "added", "removed", "adopt")
     PARTY_FIELD_NUMBER: _ClassVar[int]
     ADDED_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
+    ADOPT_FIELD_NUMBER: _ClassVar[int]
     party: str
     added: _containers.RepeatedScalarFieldContainer[str]
     removed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, party: _Optional[str] = ..., added: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[str]] = ...) -> None: ...
+    adopt: bool
+    def __init__(self, party: _Optional[str] = ..., added: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[str]] = ..., adopt: bool = ...) -> None: ...
 
 class ListRulesRequest(_message.Message):
     __slots__ = ()

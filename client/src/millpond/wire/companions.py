@@ -32,7 +32,7 @@ EXPIRES: Final = "millpond-expires"
 """Header: when the message expires, as text, in ms since 1970. Workers do not handle it after that."""
 
 REPLIES: Final = "millpond.replies"
-"""The topic for all replies to requests."""
+"""The topic for replies to requests. In a secured cluster, see `replies`."""
 
 TRACES: Final = "millpond.traces"
 """The topic for the spans of traced messages."""

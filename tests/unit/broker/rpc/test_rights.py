@@ -37,7 +37,7 @@ def test_a_row_names_fields_that_the_request_has(method: str) -> None:
     name, _, call = method.partition("/")
     (service,) = [each for each in services() if each.name == name]
     row = ROWS[method]
-    for need in (*row.needs, *(row.unless[1] if row.unless else ())):
+    for need in (*row.needs, *(need for each in row.unless for need in each.needs)):
         descriptor: Descriptor | None = service.methods_by_name[call].input_type
         assert bool(need.field) == (need.kind is not Kind.CLUSTER)
         *parents, last = need.field.split(".")

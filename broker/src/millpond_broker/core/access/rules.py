@@ -3,7 +3,7 @@
 Nothing is allowed without a rule. `administer` includes the other operations, and `read` includes `view`. A
 rule for the cluster also applies to every topic and group: `view` and `read` allow describing them, but not
 reading records, and `administer` allows everything. The rules for a topic also apply to its companion topics:
-its priority topics and dead-letter topics.
+its priority topics and dead-letter topics. `wire.replies` says which rules apply to reply topics.
 
 A tenant owns the names that begin with the tenant's name and a dot, except for the companions of a topic that
 is named like the tenant. Its principals reach nothing else, whatever the rules say.
@@ -23,6 +23,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from millpond.wire import mqtt_rights
+from millpond.wire.replies import replies_of, without_principal
 
 EVERYBODY: Final = "*"
 """As a rule's subject, all principals but those of issuers. At the end of a rule's name, any text."""
@@ -217,6 +218,10 @@ class Permissions:
             # `acme.high` is not the tenant's if it is a companion of a topic named `acme`.
             if not all(name.startswith(prefix_of(self.tenant)) for name in (resource.name, *resource.owners)):
                 return Decision(allowed=False, reason=f"{resource} is outside of tenant {self.tenant}")
+        if resource.kind is Kind.TOPIC and (shared := without_principal(resource.name)) != resource.name:
+            is_own = resource.name == replies_of(self._name, shared)
+            if is_own or operation not in (Operation.READ, Operation.VIEW):
+                resource = resource._replace(owners=(shared,))
         owner, dot, _ = (resource.name, *resource.owners)[-1].partition(".")
         needed_prefix = prefix_of(owner) if dot and is_tenant(self._closed_tenants, owner) else ""
         for rule in self._rules:

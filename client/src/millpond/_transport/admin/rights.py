@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
+from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import wait_for_all_brokers
 from millpond._transport.connection import Connection
 from millpond.v1 import rights_pb2 as pb
@@ -90,10 +91,26 @@ async def change_members(
     *,
     added: Iterable[str] = (),
     removed: Iterable[str] = (),
+    adopt: bool = False,
 ) -> list[str]:
     """Add and remove members of a role or tenant, all or none. Return the broker's warnings."""
-    request = pb.ChangeMembersRequest(party=party, added=added, removed=removed)
+    request = pb.ChangeMembersRequest(party=party, added=added, removed=removed, adopt=adopt)
     return await _apply_change(connection, "ChangeMembers", request, deadline)
+
+
+async def check_no_groups(connection: Connection, party: str, deadline: Deadline) -> None:
+    """Raise InvalidRequest if `party` is a new tenant whose prefix a consumer group has. Brokers check the
+    other names, which are in their metadata.
+    """
+    kind, _, name = party.partition(":")
+    if kind != "tenant" or party in (await list_rules(connection, deadline)).members:
+        return
+    for listed in await list_groups(connection, deadline, whole=True):
+        if listed.group.startswith(f"{name}."):
+            raise InvalidRequest(
+                reason=f"the new {party} would take over the group {listed.group!r}. Choose another name, or"
+                " hand it over with `millpond acl add-member --adopt`"
+            )
 
 
 async def _apply_change(

@@ -312,6 +312,8 @@ async def repeat(
             if int(expires_ms) <= now_ms:
                 return ""
             stored["lifetime_ms"] = int(expires_ms) - now_ms
+    if kind == "members":  # a tenant's topics are restored first
+        fields["adopt"] = True
     body = {field: [stored] if field == "added" else stored} if field else stored
     request = ParseDict({**body, **fields}, message())
     try:

@@ -1,6 +1,6 @@
 """Sends the results of handlers as replies to the requesters.
 
-A request is a message whose headers name a partition of the topic for replies, where `requests.py` reads.
+A request is a message whose headers name a partition of a topic for replies, where `requests.py` reads.
 `worker.py` gives `Replies.send` to the runner, which calls it before it acknowledges the request.
 """
 
@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 from millpond._core.worker.messages import Message, Verdict, reply_of
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
 from millpond.wire.errors import DeliveryFailed, MillpondError, RecordTooLarge
+from millpond.wire.replies import without_principal
 
 REPLY_SECONDS: Final = 30.0
 """How long sending a reply may take. A request that expires sooner leaves less."""
@@ -61,7 +62,7 @@ class Replies:
             _log.info("nobody is waiting for the reply to request %s any more", message.id)
             return
         topic, _, partition = message.headers[REPLY_TO].decode(errors="replace").rpartition("/")
-        if topic != REPLIES:  # otherwise any requester could make this worker write anywhere
+        if without_principal(topic) != REPLIES:  # otherwise a requester could make it write anywhere
             _log.warning(
                 "request %s wants its reply in %r, which is not for replies", message.id, topic[:100]
             )
@@ -69,17 +70,19 @@ class Replies:
         value, reason = _contents_of_reply(message, result, error)
         try:
             try:
-                await self._send(message, int(partition), value, reason, left_s)
+                await self._send(message, (topic, int(partition)), value, reason, left_s)
             except RecordTooLarge as large:
                 _log.warning("the reply to request %s is too large: %s", message.id, large)
-                await self._send(message, int(partition), None, f"the reply is too large: {large}", left_s)
+                await self._send(
+                    message, (topic, int(partition)), None, f"the reply is too large: {large}", left_s
+                )
         except (MillpondError, ValueError) as failed:
             _log.warning("the reply to request %s was not sent: %s", message.id, failed)
 
     async def _send(
         self,
         message: Message[Any, Any],
-        partition: int,
+        address: tuple[str, int],
         value: bytes | None,
         reason: str | None,
         left_s: float,
@@ -90,7 +93,8 @@ class Replies:
         async with self._opening:
             if self._sender is None:
                 self._sender = await self._open_sender()
-        await self._sender.send(REPLIES, value, headers=headers, partition=partition, timeout=left_s)
+        topic, partition = address
+        await self._sender.send(topic, value, headers=headers, partition=partition, timeout=left_s)
 
     async def close(self) -> None:
         """Close the producer, if there is one."""

@@ -170,8 +170,9 @@ def test(common: CommonOptions, principal: str, operation: Granted, resource: st
 @command.command("add-member")
 @click.argument("party", metavar="role:NAME|tenant:NAME")
 @click.argument("principals", nargs=-1, required=True)
+@click.option("--adopt", is_flag=True, help="Let a new tenant take over existing topics and groups.")
 @common
-def add_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -> None:
+def add_member(common: CommonOptions, party: str, principals: tuple[str, ...], adopt: bool) -> None:
     """Add principals to a role or a tenant, which need not exist yet.
 
     Members of the tenant NAME see the topic `NAME.orders` as `orders`, and nothing outside their tenant.
@@ -182,7 +183,7 @@ def add_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -
     """
 
     async def work(client: Client) -> None:
-        await client.admin.add_members(party, *principals)
+        await client.admin.add_members(party, *principals, adopt=adopt)
 
     with_client(common, work)
     _print_member_change(common, party, principals, "added")
