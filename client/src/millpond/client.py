@@ -49,6 +49,9 @@ V = TypeVar("V")
 DIRECT_VARIABLE: Final = "MILLPOND_DIRECT"
 BOOTSTRAP_VARIABLE: Final = "MILLPOND_BOOTSTRAP"
 
+check_default: Callable[[str | None], object] = bool
+"""Gets the address of a `connect` that was given none. The pytest plugin rejects real clusters here."""
+
 
 class Client(Delivering):
     """A connection to a cluster, created by `millpond.connect`.
@@ -655,6 +658,7 @@ def connect(
         raise ValueError(f"stats_interval must be greater than 0, not {stats_interval}")
     if bootstrap is None:
         bootstrap = os.environ.get(BOOTSTRAP_VARIABLE) or None
+        check_default(bootstrap)
     return Client(
         bootstrap,
         client_id,

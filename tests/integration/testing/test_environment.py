@@ -104,7 +104,6 @@ def test_a_subprocess(millpond_cluster):
     assert "child" in topics(millpond_cluster)
 
 def test_a_lookup(request):
-    assert variables() == INHERITED
     cluster = request.getfixturevalue("millpond_cluster")
     assert os.environ["MILLPOND_BOOTSTRAP"] == cluster.bootstrap
 
@@ -114,32 +113,24 @@ def test_a_fixture_that_looks_it_up(dynamic):
 def test_that_fixture_again(dynamic):
     create("again")
 
-def test_after():
-    assert variables() == INHERITED
 """
 
 
 @pytest.mark.parametrize("arguments", [(), ("-n", "2")], ids=["one process", "xdist"])
-def test_only_the_users_of_the_fixture_get_its_environment(
+def test_the_environment_is_the_fixtures_from_its_start_to_its_end(
     project: pytest.Pytester, arguments: tuple[str, ...]
 ) -> None:
     run(project, SCOPES, *arguments)
 
 
 PRECEDENCE = """
-from millpond.errors import Unauthenticated
+from millpond.errors import InvalidConfig, Unauthenticated
 from millpond.testing import LocalCluster
 
 @pytest.fixture(scope="class")
 def cleared():
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("MILLPOND_BOOTSTRAP")
-        yield
-
-@pytest.fixture(scope="class")
-def chosen(millpond_cluster):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("MILLPOND_CA", "chosen.pem")
         yield
 
 def test_the_own_ca_and_token(millpond_cluster):
@@ -153,16 +144,12 @@ def test_an_argument(millpond_cluster):
     ca, token = INHERITED["MILLPOND_CA"], INHERITED["MILLPOND_TOKEN"]
     create("live-on-purpose", bootstrap=INHERITED["MILLPOND_BOOTSTRAP"], ca=ca, token=token)
 
-def test_a_user_set_before(monkeypatch, request):
-    monkeypatch.setenv("MILLPOND_USER", "nobody")
-    monkeypatch.setenv("MILLPOND_PASSWORD", "wrong")
-    request.getfixturevalue("millpond_cluster")
-    with pytest.raises(Unauthenticated):
-        create("before")
-
 def test_a_user_set_after(monkeypatch, millpond_cluster):
     monkeypatch.setenv("MILLPOND_USER", "nobody")
     monkeypatch.setenv("MILLPOND_PASSWORD", "wrong")
+    with pytest.raises(InvalidConfig):
+        create("ambiguous")
+    monkeypatch.delenv("MILLPOND_TOKEN_FILE")
     with pytest.raises(Unauthenticated):
         create("after")
 
@@ -176,19 +163,6 @@ def test_a_token_set_after(monkeypatch, millpond_cluster):
 class TestCleared:
     def test_with(self, millpond_cluster):
         assert os.environ["MILLPOND_BOOTSTRAP"] == millpond_cluster.bootstrap
-
-    def test_without(self):
-        assert "MILLPOND_BOOTSTRAP" not in os.environ
-
-class TestChosen:
-    def test_with(self, chosen):
-        assert os.environ["MILLPOND_CA"] == "chosen.pem"
-
-    def test_without(self):
-        assert variables() == INHERITED | {"MILLPOND_CA": "chosen.pem"}
-
-def test_after():
-    assert variables() == INHERITED
 """
 
 
@@ -198,12 +172,17 @@ def test_a_secured_cluster_supplies_credentials_and_those_of_a_test_win(project:
 
 
 APPS = """
-import millpond.celery
+import millpond.celery, millpond.testing
 from celery import Celery
 from millpond.errors import UnknownJob
 from millpond.tasks import App
 
 app, celery, jobs = App("live"), Celery(broker="millpond:///live"), []
+
+@pytest.fixture
+def millpond_cluster():
+    with millpond.testing.LocalCluster() as cluster:
+        yield cluster
 
 @app.task
 def greet():
@@ -239,27 +218,35 @@ def test_the_fastapi_application_of_the_guide_connects_to_the_fixture(project: p
 
 
 LOADS_DOTENV = """
-import os
-import pytest
+from millpond.errors import InvalidConfig
 
-@pytest.fixture(scope="{scope}")
-def app():
-    os.environ.setdefault("MILLPOND_BOOTSTRAP", "live.invalid:1")
+def load():
+    os.environ.update(INHERITED)
 
-def test_without_the_cluster(app):
-    pass
+@pytest.fixture
+def overriding():
+    load()
 
-def test_with_the_cluster(app, millpond_cluster):
-    assert (os.environ["MILLPOND_BOOTSTRAP"] == millpond_cluster.bootstrap) == {is_replaced}
+def test_with_tasks_alone(millpond_tasks):
+    with pytest.raises(InvalidConfig):
+        create("from a task")
+    command = [sys.executable, "-m", "millpond", "topic", "create", "child", "--timeout", "1"]
+    assert subprocess.run(command).returncode
+
+def test_that_loads_it(millpond_cluster):
+    load()
+    with pytest.raises(InvalidConfig):
+        create("loaded")
+
+def test_the_next(millpond_cluster):
+    create("next")
+    assert topics(millpond_cluster) == {"next"}
+
+def test_whose_fixture_loads_it(millpond_cluster, overriding):
+    subprocess.run([sys.executable, "-m", "millpond", "topic", "create", "child"])
 """
 
 
-@pytest.mark.parametrize(("scope", "warnings"), [("function", 0), ("session", 1)])
-def test_an_address_that_an_earlier_test_loaded_is_replaced_or_reported(
-    project: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, scope: str, warnings: int
-) -> None:
-    monkeypatch.delenv("MILLPOND_BOOTSTRAP")
-    project.makepyfile(LOADS_DOTENV.format(scope=scope, is_replaced=not warnings))
-    project.runpytest_subprocess("-W", "error::pytest.PytestWarning").assert_outcomes(
-        passed=2, warnings=warnings
-    )
+def test_the_real_address_is_replaced_or_rejected(project: pytest.Pytester) -> None:
+    Path(project.path, "test_it.py").write_text(PRELUDE + LOADS_DOTENV)
+    project.runpytest_subprocess(timeout=100).assert_outcomes(passed=3, failed=1)

@@ -41,6 +41,9 @@ STOP_TIMEOUT_MS: Final = 5_000
 PROBE_SECONDS: Final = 0.02
 """Interval between readiness checks of a broker that answers but is not ready."""
 
+_running: Final[dict[LocalCluster, str]] = {}
+"""The open clusters with their addresses, to which the pytest plugin lets tests connect."""
+
 
 class LocalCluster:
     """A cluster of real broker processes on the local machine, for tests.
@@ -379,6 +382,7 @@ class LocalCluster:
             self._remove_directory()
             raise
         self._brokers = brokers
+        _running[self] = self.bootstrap
 
     def _wait_for_admin_tokens(self) -> Steps[None]:
         """Wait for each broker's admin token file. A broker can become ready before it has written one."""
@@ -445,6 +449,7 @@ class LocalCluster:
         """Stop every broker. Raise the failure of a broker unless the block is already `failing`."""
         brokers = self._brokers
         self._brokers = []
+        _running.pop(self, None)
         try:
             yield from self._stop_all(brokers)
         except (InternalError, OperationTimeout):

@@ -26,7 +26,7 @@ _NAME_CHARACTERS_MAX = 100
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Point clients without an address at `millpond_cluster` in the tests that use it."""
+    """Keep clients without an address away from the real cluster."""
     config.pluginmanager.register(ClusterEnvironment())
 
 
@@ -40,7 +40,7 @@ def pytest_unconfigure() -> None:
 def millpond_cluster() -> Iterator[LocalCluster]:
     """A single-broker `millpond.testing.LocalCluster` shared by all tests in the session.
 
-    In tests and fixtures that use it, `millpond.connect()` connects to this cluster: its address,
+    From its start to its end, `millpond.connect()` connects to this cluster: its address,
     credentials and TLS settings replace those that pytest inherited from the environment.
 
     Its data is removed when the session ends. Use `millpond_topic` for topic names. Tests that kill or
@@ -64,7 +64,7 @@ def millpond_topic(request: pytest.FixtureRequest) -> str:
 def millpond_tasks() -> Iterator[TasksInMemory]:
     """An in-memory backend for the jobs of all apps, with a clock that the test controls.
 
-    Call `drain()` to run the enqueued jobs.
+    Call `drain()` to run the enqueued jobs. Without `millpond_cluster`, `connect()` needs an address.
     """
     from millpond.testing.tasks import TasksInMemory  # noqa: PLC0415 - see above
 
