@@ -217,12 +217,13 @@ func (w *worker) refused(p *workPartition, err *Error) {
 	if w.detach(p); w.isDone {
 		return
 	}
-	switch err.Code {
-	case ErrUnauthenticated, ErrForbidden, ErrInvalidRequest, ErrInvalidConfig, ErrInvalidGroupName,
-		ErrUnsupportedFormat:
+	isAbandoned := err.Code == ErrOffsetOutOfRange && err.Facts["remedy"] != ""
+	isRejected := isDenial(err) || slices.Contains(
+		[]Code{ErrInvalidRequest, ErrInvalidConfig, ErrInvalidGroupName, ErrUnsupportedFormat}, err.Code)
+	if isAbandoned || isRejected {
 		w.refusal = cmp.Or(w.refusal, err)
 		w.stop()
-	default:
+	} else {
 		w.warner.note(err)
 	}
 }

@@ -440,8 +440,8 @@ groups:
           runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Queue {{ $labels.group }} on {{ $labels.topic }} has had no workers for {{ $value }} days
           description: >-
-            After 45 days of cluster uptime without workers, retention starts deleting its unprocessed messages. Start
-            workers, or delete the queue if it is unused.
+            Its messages fill the disk. After 45 days of cluster uptime, retention deletes them if another queue of the
+            topic is in use. Start workers, or delete the queue if it is unused.
 
       - alert: MillpondQueueMessagesDeleted
         expr: sum by (job, topic, group) (increase(millpond_queue_cut_total[15m])) > 0

@@ -125,7 +125,7 @@ def verdict(is_accepted):
 
 def test_the_declaration_its_types_and_the_broker_have_the_same_settings():
     assert QUEUE_SETTINGS.keys() == SAMPLES.keys() == QueueChanges.__annotations__.keys()
-    assert QUEUE_SETTINGS.keys() == in_broker._SETTINGS.keys() - {"paused", "seen", "since"}
+    assert QUEUE_SETTINGS.keys() == in_broker._SETTINGS.keys() - {"paused", "seen", "since", "abandoned"}
     assert QUEUE_SETTINGS.keys() - {*in_broker.SECRETS} == QueueSettings.__annotations__.keys() - {"paused"}
 
 

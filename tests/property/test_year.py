@@ -3,10 +3,12 @@
 import asyncio
 import gc
 from collections import deque
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
+from millpond.errors import OffsetOutOfRange
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.ticks import enqueue_run
 from millpond_broker.groups import lag
@@ -60,30 +62,57 @@ async def group_names(client):
     return {each.group for each in await client.admin.list_groups()}
 
 
-def test_a_forgotten_queue_is_given_up_after_days_of_uptime_and_of_warnings():
+async def run_beside_a_used_queue(world, client, days):
+    for _ in range(days):
+        await run_for(world, 1)
+        await client.admin.alter_queue("jobs", "used")
+        await client.admin.purge("jobs", "used")
+
+
+def test_the_only_queue_of_a_topic_keeps_its_messages():
     async def story(world, client):
         await make_queue(client, "jobs")
         await send(client, "jobs", b"first")
-        await run_for(world, 20)
+        await run_for(world, 60)
+        assert health_problems(world, "queue_unattended")
+        assert await work(client, "jobs") == [b"first"]
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_forgotten_queue_is_given_up_after_days_of_uptime_and_of_warnings():
+    async def story(world, client):
+        run = partial(run_beside_a_used_queue, world, client)
+        await make_queue(client, "jobs")
+        await send(client, "jobs", b"first")
+        await run(20)
         await switch_off(world, 100)
         world.skip(100 * DAY, is_awake=False)
-        await run_for(world, 13)
+        await run(13)
         assert not health_problems(world, "queue_unattended")
-        await run_for(world, 4)
+        await run(4)
         assert "group jobs on jobs" in (await client.admin.status()).troubles[1][0].text
-        await run_for(world, 7)
+        await run(7)
         assert await values_of(client, "jobs") == [b"first"]
-        await run_for(world, 4)
+        await run(4)
         assert await values_of(client, "jobs") == []
         assert not health_problems(world, "queue_unattended")
 
         await send(client, "jobs", b"late")
         await switch_off(world, 30)
-        await run_for(world, 9)
+        await run(9)
         assert health_problems(world, "queue_unattended")
         assert await values_of(client, "jobs") == [b"late"], "it has had its own days of warning"
-        await run_for(world, 2)
+        await run(2)
         assert await values_of(client, "jobs") == []
+
+        await send(client, "jobs", b"kept")
+        with pytest.raises(OffsetOutOfRange):
+            await work(client, "jobs")
+        with pytest.raises(OffsetOutOfRange):
+            await client.receipts.receive("jobs", "jobs")
+        await client.admin.resume_queue("jobs", "jobs")
+        assert await work(client, "jobs") == [b"kept"]
 
     play(story, brokers=1, voters=1)
 
@@ -94,7 +123,7 @@ def test_a_user_who_comes_between_two_checks_keeps_the_queue(sign):
         await make_queue(client, "jobs")
         await client.admin.pause_queue("jobs", "jobs")
         await send(client, "jobs", b"first")
-        await run_for(world, 40)
+        await run_beside_a_used_queue(world, client, 40)
         assert health_problems(world, "queue_unattended")
         if sign == "worker":
             async with client.worker("jobs", group="jobs") as worker:
@@ -103,7 +132,7 @@ def test_a_user_who_comes_between_two_checks_keeps_the_queue(sign):
             await client.receipts.receive("jobs", "jobs")
         else:
             await client.admin.alter_queue("jobs", "jobs")
-        await run_for(world, 10)
+        await run_beside_a_used_queue(world, client, 10)
         assert not health_problems(world, "queue_unattended")
         assert await values_of(client, "jobs") == [b"first"]
 

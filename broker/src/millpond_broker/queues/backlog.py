@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from millpond.wire.batch import Batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
-from millpond.wire.feature_levels import QUEUE_SETTINGS_LEVEL
+from millpond.wire.feature_levels import ABANDONED_LEVEL, QUEUE_SETTINGS_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
 from millpond.wire.ranges import OffsetSet
@@ -61,7 +61,9 @@ POLL_SECONDS: Final = 1.0
 SEEN_SECONDS: Final = 60.0
 """The time between two checks of which groups have workers."""
 UNATTENDED_DAYS: Final = 45
-"""After this many days of uptime without a worker, a group no longer blocks retention."""
+"""After this many days of uptime without a worker, a group no longer blocks retention for other queues."""
+IN_USE_DAYS: Final = 10
+"""A queue is in use if it has had a worker within this many days of uptime."""
 WARNING_DAYS: Final = 10
 """For how many days of uptime brokers warn before that. A monthly worker comes before the warnings begin."""
 
@@ -109,6 +111,8 @@ class Backlogs:
         """The states that `run` is to read next."""
         self._deleted_to: dict[Place, int] = {}
         """For each queue, the offset up to which messages that were deleted unsettled have been counted."""
+        self._to_abandon: set[tuple[str, bytes]] = set()
+        """The groups, with their topic ids, that `run` is to mark as abandoned."""
         self._is_missing = asyncio.Event()
         """Set when a state is requested that has never been read."""
         self._limits: dict[bytes, list[_DepthLimit]] = {}
@@ -127,6 +131,8 @@ class Backlogs:
             for place in wanted:
                 with suppress(MillpondError, TimeoutError):  # the next use requests the state again
                     await self._refresh_state(place)
+            with suppress(MillpondError, TimeoutError):  # the next round of retention asks again
+                await self._mark_abandoned()
             now = self._clock.monotonic()
             if now - seen_at >= SEEN_SECONDS:
                 seen_at = now
@@ -189,12 +195,20 @@ class Backlogs:
         if settings is None or settings.seen_day != today:
             await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
 
+    async def _mark_abandoned(self) -> None:
+        while self._to_abandon:
+            group, topic_id = self._to_abandon.pop()
+            image = self._metadata.image
+            topic = queue_topic(image, topic_id, group)
+            if topic is not None and group in topic.queues and image.feature_level >= ABANDONED_LEVEL:
+                await self._metadata.propose(SetQueue(topic.topic_id, group, (("abandoned", "true"),)))
+
     def unattended_days(self, settings: QueueSettings) -> int:
         """Return the days of this broker's uptime since the day on which a queue was last used."""
         return self._clock.uptime.since_ms((settings.seen_day + 1) * DAY_MS) // DAY_MS
 
     def _warn_of_unattended(self) -> None:
-        """Report the queues for which retention will soon stop waiting.
+        """Report the queues that have long had no worker. They fill the disk, or retention stops waiting.
 
         A broker also reports them for partitions that it only follows, since it may be the leader by then.
         """
@@ -213,7 +227,7 @@ class Backlogs:
             self._partitions.health_monitor.clear(HealthProblemKind.QUEUE_UNATTENDED)
             return
         named = first_names(names)
-        reason = f"{named}; after {UNATTENDED_DAYS} days, retention deletes what it has not handled"
+        reason = f"{named}; after {UNATTENDED_DAYS} days, only the topic's queues in use hold up retention"
         self._partitions.health_monitor.report(HealthProblemKind.QUEUE_UNATTENDED, reason=reason)
 
     async def _extend_dead_letter_retention(self) -> None:
@@ -329,13 +343,22 @@ class Backlogs:
         return self._clock.monotonic() < cached.first_read_at + LEADER_LEASE_SECONDS + AWAY_SECONDS
 
     def _is_given_up(self, group: str, settings: QueueSettings, partition: Partition, end: int) -> bool:
-        """Whether a queue is abandoned, and its messages before `end` have been warned of for long enough."""
+        """Whether a queue is unused while another of its topic is in use, and its messages before `end` have
+        been warned of for long enough. The queue is marked first, so that its workers learn of the loss.
+        """
         counters = self._dispatchers.counters.get((group, partition.topic_id, partition.name.partition))
         if counters is not None and counters.was_visited:
             return False
         if self.unattended_days(settings) < UNATTENDED_DAYS:
             return False
-        return self._has_waited(partition, end, WARNING_DAYS * DAY_MS)
+        queues = self.groups_of(partition.topic_id)
+        if all(self.unattended_days(other) >= IN_USE_DAYS for _, other in queues):
+            return False
+        if not self._has_waited(partition, end, WARNING_DAYS * DAY_MS):
+            return False
+        if not settings.is_abandoned:
+            self._to_abandon.add((group, partition.topic_id))
+        return settings.is_abandoned
 
     def _has_unseen_letters(self, partition: Partition, end: int) -> bool:
         """Whether the dead letters before `end` must stay, since they have not had their time in uptime.

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from millpond.wire.companions import WEIGHTS
-from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
+from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, OffsetOutOfRange, Outcome
 from millpond.wire.feature_levels import DEFERRED_LEVEL, HOLDERS_LEVEL, LETTERS_LEVEL, SINGLE_MESSAGES_LEVEL
 from millpond.wire.ranges import Range
 from millpond.wire.rate_topics import main_topic_of
@@ -193,6 +193,20 @@ class Dispatcher:
         )
 
     # --- workers --------------------------------------------------------------------------------------
+
+    def check_not_abandoned(self) -> None:
+        """Raise OffsetOutOfRange if retention has stopped waiting for the queue (rule Q12)."""
+        if self._settings().is_abandoned and (bounds := self.partition.bounds()).log_start:
+            name = self.partition.name
+            raise OffsetOutOfRange(
+                topic=name.topic,
+                partition=name.partition,
+                offset=bounds.log_start - 1,
+                log_start=bounds.log_start,
+                log_end=bounds.log_end,
+                remedy="The queue was unused for weeks, so retention has deleted unfinished messages. To go"
+                " on without them: millpond queue resume TOPIC --group GROUP",
+            )
 
     def join(self, subscription: WorkerSubscription) -> None:
         """Add a worker that has connected. Its `ready` is called as soon as the state is loaded."""

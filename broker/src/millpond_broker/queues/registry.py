@@ -170,6 +170,8 @@ class QueueRegistry:
         current = topic.queues.get(group, defaults)
         put = over_fallbacks(defaults, current, put, unset, fallbacks)
         self._validate_settings(current, put, unset)
+        if current.is_abandoned and put.get("paused") == "false" and "abandoned" not in put:
+            unset = [*unset, "abandoned"]
         settings = sorted(put.items())
         if "seen" not in unset:  # whoever declares or changes a queue still wants it (rule Q12)
             settings.append(self._seen_today_setting)

@@ -373,6 +373,7 @@ class WorkQueues:
         """
         self._check_feature_level()
         dispatcher = self._dispatchers.of(*queue)
+        dispatcher.check_not_abandoned()
         partition = dispatcher.partition
         async with ReceiptCall(dispatcher, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s

@@ -247,6 +247,7 @@ class WorkSession:
                 self.admit(topic_id)
             may_dead_letter = self.may_dead_letter(topic_id, False)
             dispatcher = self._dispatchers.of(self.options.group, topic_id, number)
+            dispatcher.check_not_abandoned()
             if start.leader_epoch is not None and start.leader_epoch + 1 < dispatcher.leader_epoch:
                 # This request may have been delayed while the worker took messages from another leader. It
                 # would then report too little of what the worker holds (rule Q3).

@@ -507,7 +507,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         'set it right; see "Clocks" in the runbook',
     ),
     "queue_unattended": (
-        "with a queue whose messages retention is going to delete",
+        "with a queue that has had no worker for weeks",
         "start a worker, or delete the queue: millpond queue delete TOPIC{b} (for an app: tasks delete APP)",
     ),
     "dead_letters_expire": (

@@ -214,3 +214,5 @@ DECLARATIONS_LEVEL: Final = 27
 """A topic remembers the values that its settings have had (rule 81)."""
 KEY_SEARCH_LEVEL: Final = 27
 """Leaders tell other brokers whether a partition has keyed records (rule 82)."""
+ABANDONED_LEVEL: Final = 27
+"""A queue remembers that retention has stopped waiting for it (rule Q12)."""

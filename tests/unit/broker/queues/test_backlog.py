@@ -24,7 +24,7 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
     )
     partition = SimpleNamespace(topic_id=b"t", name=SimpleNamespace(partition=0))
     monkeypatch.setattr(backlogs, "_has_waited", lambda _partition, _end, _uptime_ms: True)
-    groups = {"gone": QueueSettings(seen_day=1), "here": QueueSettings(seen_day=99)}
+    groups = {"gone": QueueSettings(seen_day=1, is_abandoned=True), "here": QueueSettings(seen_day=99)}
     monkeypatch.setattr(backlogs, "groups_of", lambda _topic_id: groups.items())
     monkeypatch.setattr(backlogs, "state", lambda _group, _partition: state)
     monkeypatch.setattr(queue_backlogs, "hidden_offset_counter", lambda _partition: lambda _start, _end: 0)
@@ -34,7 +34,11 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
     state.records.take_verdicts(2, [False] * 4 + [True])
     assert [backlogs.is_needed(partition, end, is_cut=False) for end in (6, 7)] == [False, True]
     state.follow(QueueSettings())
-    del groups["here"]
+    here = groups.pop("here")
+    assert backlogs.is_needed(partition, 10, is_cut=False), "it is the topic's only queue"
+    groups["here"], ahead = here, Queue(10).table
+    ahead.advance(10, 10)
+    monkeypatch.setattr(backlogs, "state", lambda group, _partition: ahead if group == "here" else state)
     assert not backlogs.is_needed(partition, 10, is_cut=False)
     assert counters["gone", b"t", 0].cut == 8
 

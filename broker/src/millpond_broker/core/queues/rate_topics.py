@@ -12,7 +12,7 @@ from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.settings import QueueSettings, changed, new_settings, to_pairs
 
 WEBHOOK_KEYS: Final = frozenset(("webhook", "webhook_secret"))
-_NOT_COPIED: Final = frozenset(("seen", "since", "order"))  # an order would break a task's `limit`
+_NOT_COPIED: Final = frozenset(("seen", "since", "abandoned", "order"))  # an order would break a `limit`
 
 
 def main_settings(image: MetadataImage, topic: TopicImage, group: str) -> QueueSettings | None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import is_fair_option
-from millpond.wire.feature_levels import FAIR_LEVEL, FILTER_LEVEL, TIME_LIMIT_LEVEL
+from millpond.wire.feature_levels import ABANDONED_LEVEL, FAIR_LEVEL, FILTER_LEVEL, TIME_LIMIT_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
@@ -70,6 +70,8 @@ class QueueSettings:
     """Whether leasing is paused."""
     seen_day: int = 0
     """The latest day, counted from 1970, on which the group is known to have been used (rule Q12)."""
+    is_abandoned: bool = False
+    """Whether retention has stopped waiting for the queue, so that it may have missed messages (rule Q12)."""
     since: int = 0
     """The metadata version in which the queue was registered. A recreated queue has a different one."""
     webhook_secret: str = ""
@@ -341,6 +343,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "rate": _Setting("rate", _parse_rate, repr),
     "paused": _Setting("is_paused", _parse_flag, _format_flag),
     "seen": _Setting("seen_day", _integer_parser(0, 1 << 31)),
+    "abandoned": _Setting("is_abandoned", _parse_flag, _format_flag, level=ABANDONED_LEVEL),
     "since": _Setting("since", _integer_parser(0, (1 << 64) - 1)),
     "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
     "fair": _Setting("fair", _parse_fair, level=FAIR_LEVEL),

@@ -41,6 +41,7 @@ from millpond.wire.errors import (
     InternalError,
     InvalidRequest,
     MillpondError,
+    OffsetOutOfRange,
     Unauthenticated,
 )
 from millpond.wire.feature_levels import FAIR_LEVEL
@@ -502,7 +503,9 @@ class WorkerStreams:
         for ended in response.ended:
             stream.tier.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
             self.last_error = error_of(ended.error)
-            if isinstance(self.last_error, InvalidRequest | Forbidden) or stays_read_only(self.last_error):
+            is_abandoned = isinstance(self.last_error, OffsetOutOfRange) and self.last_error.remedy
+            is_rejected = is_abandoned or isinstance(self.last_error, InvalidRequest | Forbidden)
+            if is_rejected or stays_read_only(self.last_error):
                 self.refusal = self.last_error
                 self._progress()
             self._wake.set()
