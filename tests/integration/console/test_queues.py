@@ -188,3 +188,37 @@ def test_waiting_messages_are_retried_now_and_finished_ones_replayed(console, fa
     expect(dialog(page)).to_contain_text("4 messages again, including any that were purged or dead-lettered")
     button(dialog(page), "Replay").click()
     failing_queue.until(ready=7)
+
+
+def test_the_question_about_similar_failures_names_their_rule_and_their_different_messages(console, queue):
+    customers = ["Acme"] * 15 + ["Müller"] * 2
+    queue.fail([f"LookupError: no account for customer '{each}'" for each in customers], customers)
+    queue.until(dead=17)
+    page = console.open(f"{queue.view}?tab=failures")
+
+    def ask(label):
+        button(page, label).click()
+        expect(dialog(page)).to_contain_text("any LookupError with the same first line, ignoring numbers")
+        expect(dialog(page)).to_contain_text("Their messages differ:")
+        expect(dialog(page).locator(".reason span")).to_have_text(
+            [re.compile(r"^15 . no account .*'Acme'"), re.compile(r"^2 . no account .*'Müller'")]
+        )
+
+    expect(rows(page)).to_contain_text("The messages differ")
+    ask("Purge")
+    console.check("queue-purge-similar")
+    button(dialog(page), "Cancel").click()
+    link(page, "LookupError").click()
+    ask("Retry all similar")
+    page.go_back()
+    link(rows(page), "17").click()
+    ask("Retry matching")
+
+
+def test_the_question_gives_examples_without_counts_if_there_are_many_messages(console, queue):
+    queue.fail([f"KeyError: {number}" for number in range(12)], ["x"] * 12)
+    queue.until(dead=12)
+    page = console.open(f"{queue.view}?tab=failures")
+    button(page, "Purge").click()
+    expect(dialog(page)).to_contain_text("Their messages differ, for example:")
+    expect(dialog(page).locator(".reason span")).to_have_text([re.compile(r"^\d+$")] * 5)

@@ -85,6 +85,9 @@ def test_why_a_job_failed_and_retrying_all_like_it_takes_four_clicks_from_the_ov
     link(page, "KeyError").click()
     expect(page.get_by_label("Traceback of attempt 2")).to_contain_text("return {photo: sizes[size]}")
     button(page, "Retry all similar").click()
+    rule = re.compile(r"any KeyError of task shop\.resize at \S+ in resize, whatever its message")
+    expect(dialog(page)).to_contain_text(rule)
+    expect(dialog(page)).not_to_contain_text("differ")
     button(dialog(page), "Retry 3 jobs").click()
     until("done", *shop.alike)
     assert shop.other.info().state == "failed"

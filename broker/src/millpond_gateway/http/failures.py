@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
 from millpond.admin.scans import FailureKind, first_line
 from millpond_gateway.http.pages import Next
-from millpond_gateway.http.steps import Scanned
+from millpond_gateway.http.steps import Affected, Scanned
+
+MESSAGES_MAX: Final = 10
+"""How many different messages a group lists. Every failure may have its own."""
 
 FailureId = Annotated[str | None, msgspec.Meta(description="Only the failures of this group.")]
 
@@ -21,6 +24,9 @@ class FailureGroup(msgspec.Struct, kw_only=True):
     place: str
     task: str
     message: str
+    messages: Annotated[
+        dict[str, int], msgspec.Meta(description="Up to ten different messages, each with its count.")
+    ]
     count: int
     last: int
     example: str
@@ -34,6 +40,14 @@ class FailureGroups(msgspec.Struct, kw_only=True):
     failures: list[FailureGroup]
     scanned: Scanned
     next: Next = None
+
+
+class AffectedFailures(Affected, kw_only=True):
+    """How many this request has changed or counted. Repeat it until `next` is null. A dry run with `failure`
+    describes what it has counted in `failures`.
+    """
+
+    failures: list[FailureGroup] = msgspec.field(default_factory=list)
 
 
 class Tally:
@@ -51,13 +65,17 @@ class Tally:
                 place=kind.place,
                 task=kind.task,
                 message="",
+                messages={},
                 count=0,
                 last=-1,
                 example="",
             )
         group.count += 1
+        line = first_line(message)
+        if line in group.messages or len(group.messages) < MESSAGES_MAX:
+            group.messages[line] = group.messages.get(line, 0) + 1
         if at_ms > group.last:
-            group.message = first_line(message)
+            group.message = line
             group.last = at_ms
             group.example = example
 

@@ -15,13 +15,12 @@ from millpond.admin.scans import Cursor, Scan
 from millpond.errors import InvalidRequest
 from millpond.tasks import JobFilter as ChosenJobs
 from millpond.tasks import ScannedJob, State, TaskAdmin, failure_kind
-from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
+from millpond_gateway.http.failures import AffectedFailures, FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, to_milliseconds
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.tasks import AppPath, Job, JobPath, Waiting, job_of, tasks_of
 from millpond_gateway.http.steps import (
-    Affected,
     Counted,
     JsonField,
     Most,
@@ -183,6 +182,12 @@ async def search_jobs(gateway: Gateway, call: HttpCall) -> FoundJobs:
     return FoundJobs(jobs=rows, scanned=walk.scanned, next=walk.next)
 
 
+def _add_failure(tally: Tally, job: ScannedJob | None) -> None:
+    if job is not None and (kind := failure_kind(job.info)) is not None:
+        error = job.info.errors[-1]
+        tally.add(kind, error.message, to_milliseconds(error.at), job.info.id)
+
+
 async def job_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
     """Group failed jobs, or those in another state, by task, exception and place, in steps.
 
@@ -195,13 +200,11 @@ async def job_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
         walk = _walk(await tasks_of(gateway, call), wanted, _state_of(wanted) or "failed")
         async for jobs in walk.all():
             for job in await _matching(wanted, jobs):
-                if job is not None and (kind := failure_kind(job.info)) is not None:
-                    error = job.info.errors[-1]
-                    tally.add(kind, error.message, to_milliseconds(error.at), job.info.id)
+                _add_failure(tally, job)
     return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
 
 
-async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
+async def change_jobs(gateway: Gateway, call: HttpCall) -> AffectedFailures:
     """Retry, cancel or purge the jobs that match, or count them, in steps of about a second.
 
     Purging discards the dead letters of failed jobs. Such a job is no longer listed, but is found by its id.
@@ -215,6 +218,7 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
         raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
     tasks = await tasks_of(gateway, call)
     count = 0
+    tally = Tally()
     reach = Reach.of(wanted.counted)
 
     def is_chosen(job: ScannedJob) -> bool:
@@ -239,12 +243,16 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
                 walk.go_on_after(step.index(jobs[-1]) + 1)
             for job in jobs:
                 reach.add(_place(job))
+                if wanted.dry_run and wanted.failure is not None:
+                    _add_failure(tally, job)
             count += len(jobs) if wanted.dry_run else await tasks.change(jobs, wanted.action)
             if count == wanted.limit:
                 walk.cursor = None
                 break
     counted = encode_opaque(reach) if wanted.dry_run else None
-    return Affected(count=count, scanned=walk.scanned, counted=counted, next=walk.next)
+    return AffectedFailures(
+        count=count, scanned=walk.scanned, counted=counted, failures=tally.groups(), next=walk.next
+    )
 
 
 def _percentiles(spans: list[timedelta]) -> Percentiles | None:
@@ -303,7 +311,7 @@ OPERATIONS = (
         path=f"{_APP}/bulk",
         run=change_jobs,
         query=JobBulk,
-        answer=Affected,
+        answer=AffectedFailures,
         path_types=AppPath,
     ),
     Operation(

@@ -11,13 +11,12 @@ import msgspec
 from millpond.admin.queue_contents import QueueMessage
 from millpond.admin.scans import has_field, has_text, kind_of_reason
 from millpond.errors import InvalidRequest
-from millpond_gateway.http.failures import FailureGroups, FailureId, Tally
+from millpond_gateway.http.failures import AffectedFailures, FailureGroups, FailureId, Tally
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Time, milliseconds_of
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
 from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
 from millpond_gateway.http.steps import (
-    Affected,
     Counted,
     JsonField,
     Most,
@@ -147,6 +146,11 @@ async def search_queue(gateway: Gateway, call: HttpCall) -> FoundMessages:
     return FoundMessages(messages=messages, scanned=walk.scanned, next=None if is_found else walk.next)
 
 
+def _add_failure(tally: Tally, message: QueueMessage) -> None:
+    if _failure_of(message) is not None:
+        tally.add(*kind_of_reason(message.reason), message.record.timestamp, _ref_of(message))
+
+
 async def queue_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
     """Group the failures of a queue's messages by exception and place, in steps of about a second."""
     tally = Tally()
@@ -154,12 +158,11 @@ async def queue_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
         walk, _ = await _walk(gateway, call, "dead")
         async for messages in walk.all():
             for each in await _matching(gateway, call.query, messages):
-                if _failure_of(each) is not None:
-                    tally.add(*kind_of_reason(each.reason), each.record.timestamp, _ref_of(each))
+                _add_failure(tally, each)
     return FailureGroups(failures=tally.groups(), scanned=walk.scanned, next=walk.next)
 
 
-async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> Affected:
+async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> AffectedFailures:
     """Count all messages in a state from the queue's counts, without reading them.
 
     The `Reach` of the count comes from the first cursor of a scan, which has the end of each partition.
@@ -171,7 +174,7 @@ async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> 
         for partition, (_, end) in spans.items():
             reach.extend(name, partition, end)
     count = getattr(await admin.describe_queue(topic, group), state)
-    return Affected(count=count, scanned=0, counted=encode_opaque(reach))
+    return AffectedFailures(count=count, scanned=0, counted=encode_opaque(reach))
 
 
 def _is_for_all(wanted: MessageBulk) -> bool:
@@ -186,7 +189,7 @@ def _is_for_all(wanted: MessageBulk) -> bool:
     return wanted == for_all
 
 
-async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
+async def change_queue(gateway: Gateway, call: HttpCall) -> AffectedFailures:
     """Retry or purge the messages that match, or count them, in steps of about a second."""
     wanted: MessageBulk = call.query
     if wanted.action is None:
@@ -195,6 +198,7 @@ async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
         raise InvalidRequest(reason="only dead letters are retried")
     admin = await gateway.admin()
     count = 0
+    tally = Tally()
     reach = Reach.of(wanted.counted)
     with gateway.readers.count_reader():
         is_in_any_state = wanted.id is not None and wanted.action == "purge"
@@ -210,8 +214,10 @@ async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
                 del records[wanted.limit - count :]
             if wanted.dry_run:
                 count += len(records)
-                for record in records:
-                    reach.add(record)
+                for each in matching[: len(records)]:
+                    reach.add(each.record)
+                    if wanted.failure is not None:
+                        _add_failure(tally, each)
             else:
                 are_dead = all(each.state == "dead" for each in matching)
                 count += await admin.change_messages(
@@ -224,7 +230,9 @@ async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
                 walk.cursor = None
                 break
     counted = encode_opaque(reach) if wanted.dry_run else None
-    return Affected(count=count, scanned=walk.scanned, counted=counted, next=walk.next)
+    return AffectedFailures(
+        count=count, scanned=walk.scanned, counted=counted, failures=tally.groups(), next=walk.next
+    )
 
 
 _QUEUE = "/v1/queues/{topic}"
@@ -235,5 +243,7 @@ OPERATIONS = (
     Operation(
         method="GET", path=f"{_QUEUE}/failures", run=queue_failures, query=MessageFilter, answer=FailureGroups
     ),
-    Operation(method="POST", path=f"{_QUEUE}/bulk", run=change_queue, query=MessageBulk, answer=Affected),
+    Operation(
+        method="POST", path=f"{_QUEUE}/bulk", run=change_queue, query=MessageBulk, answer=AffectedFailures
+    ),
 )

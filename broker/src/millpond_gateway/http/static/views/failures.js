@@ -1,6 +1,7 @@
 // The failures of a queue or an app, grouped by exception and place.
 import { count, html, List, Loaded, Notice, plural, REFRESH_MS, steps, Time, useLoad, useState } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
+import { addFailures } from "./failure-groups.js";
 
 const STEPS_MAX = 10; // each takes up to a second; the user decides whether to read on
 
@@ -8,11 +9,7 @@ async function load(path, query, stepsMax, signal, show) {
   const groups = new Map();
   let [found, taken] = [null, 0];
   for await (const step of steps("GET", `${path}/failures`, { query, signal })) {
-    for (const each of step.failures) {
-      const known = groups.get(each.failure);
-      const newest = known && known.last >= each.last ? known : each;
-      groups.set(each.failure, { ...newest, count: each.count + (known?.count ?? 0) });
-    }
+    addFailures(groups, step.failures);
     const rows = [...groups.values()].sort((one, other) => other.count - one.count);
     taken += 1;
     found = { rows, taken, isWhole: !step.next, isCut: Boolean(step.next) && taken === stepsMax };
@@ -28,6 +25,7 @@ function Cause({ row, link }) {
   return html`<div class="cause">
     <a class="clamp" href=${link}>${titleOf(row)}</a>
     ${row.exception && html`<span class="clamp">${row.message}</span>`}
+    ${row.messages.size > 1 && html`<small>The messages differ. This is the latest.</small>`}
     ${row.place && html`<code class="clamp">${row.place}</code>`}
   </div>`;
 }
@@ -39,10 +37,9 @@ export function Failures({ path, filter, noun, allowed, oneHref, allHref, hasTas
   const result = useLoad((signal, show) => load(path, filter, stepsMax, signal, show), [path, stepsMax], { every });
   const buttons = (row) => {
     const common = { path, noun, allowed, small: true, filter: { ...filter, failure: row.failure } };
-    const which = [row.exception, row.message].filter(Boolean).join(": ");
     return html`<span class="actions">
-      <${Bulk} ...${common} which=${which} action="retry" />
-      <${Bulk} ...${common} which=${which} action="purge" />
+      <${Bulk} ...${common} action="retry" />
+      <${Bulk} ...${common} action="purge" />
     </span>`;
   };
   const columns = [
@@ -58,6 +55,6 @@ export function Failures({ path, filter, noun, allowed, oneHref, allHref, hasTas
       ${isCut ? html`<button type="button" class="small" onClick=${() => setStepsMax(Infinity)}>Count all</button>` : "Still counting…"}
     <//>`}
     <${List} name="failures" rows=${rows} columns=${columns} rowKey=${(row) => row.failure}
-      text=${(row) => [row.exception, row.message, row.place, row.task].join(" ")} empty="No permanent failures." />
+      text=${(row) => [row.exception, row.message, ...row.messages.keys(), row.place, row.task].join(" ")} empty="No permanent failures." />
   `}<//>`;
 }

@@ -133,8 +133,7 @@ export function Job({ app, id }) {
   const job = result.data;
   const actions = job && html`
     ${job.state === "failed" && job.failure && html`<${Bulk} path=${url`/v1/apps/${app}`} filter=${{ state: "failed", failure: job.failure }}
-      action="retry" noun="job" label="Retry all similar" which=${[job.errors.at(-1)?.type, job.place].filter(Boolean).join(" at ")}
-      allowed=${mayChange(job.queue)} primary />`}
+      action="retry" noun="job" label="Retry all similar" allowed=${mayChange(job.queue)} primary />`}
     <${SendMessage} app=${app} job=${job} />
     <${JobActions} app=${app} job=${job} />`;
   return html`<${Page} title=${job?.task ?? id} trail=${[["Tasks", href(["tasks"])], [app, href(["tasks", app])]]}

@@ -17,10 +17,10 @@ async function find(topic, query, signal) {
 }
 
 function Actions({ topic, group, found }) {
-  const { state, failure, reason } = found;
+  const { state, failure } = found;
   const allowed = useRights()("administer", "group", group) && state === "dead";
   return html`
-    <${Bulk} path=${url`/v1/queues/${topic}`} filter=${{ group, state, failure }} action="retry" noun="dead letter" which=${reason}
+    <${Bulk} path=${url`/v1/queues/${topic}`} filter=${{ group, state, failure }} action="retry" noun="dead letter"
       label="Retry all similar" allowed=${allowed} primary />
     <${MessageActions} topic=${topic} filter=${{ group, state, id: found.ref }} which=${found.id} />`;
 }
