@@ -67,3 +67,40 @@ def test_clients_are_listed_as_plain_text_for_those_who_may_view_the_cluster(con
     console.check("clients")
     page = console.open("/brokers?tab=clients", token=console.token("read topic:*"))
     expect(page.get_by_text("requires permission to view the cluster")).to_be_visible()
+
+
+def test_with_two_brokers_frozen_no_view_invents_failures_or_denies_groups(console):
+    console.expect_refusal(503)
+    console.expect_refusal(504)
+    topic = "tasks.shop.queue-default"
+    with LocalCluster(3) as cluster, running(cluster.bootstrap) as gateway:
+
+        def dead_letters():
+            found = gateway.ok("GET", "/v1/summaries/queues")
+            return found["complete"], found["queues"][0]["dead"]
+
+        gateway.ok("POST", "/v1/topics", {"name": "tasks.shop.state", "partitions": 1})
+        gateway.ok("POST", "/v1/topics", {"name": topic, "partitions": 1})
+        gateway.ok("POST", "/subscribe", {"group": "audit", "topics": [topic], "timeout": 600})
+        gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "job"}])
+        (job,) = gateway.ok("POST", f"/v1/queues/{topic}/receive", {"group": topic, "wait": 30})["messages"]
+        gateway.ok("POST", "/v1/queues/settle", [{"receipt": job["receipt"], "outcome": "reject"}])
+        block_until(lambda: gateway.ok("GET", f"/v1/queues/{topic}/search")["messages"])
+        gateway.ok("POST", f"/v1/queues/{topic}/bulk?action=purge")
+        # The broker that stays has counted the failure, and a frozen one has counted its purge.
+        leader = gateway.ok("GET", f"/v1/topics/{topic}")["partitions"][0]["leader"]
+        frozen = [index for index in range(3) if index != leader - 1]
+        with cluster.sync_client() as client:
+            client.admin.reassign(f"{topic}.dlq", {0: [index + 1 for index in frozen]}, wait=True)
+        block_until(lambda: dead_letters() == (True, 0))
+        for index in frozen:
+            cluster.pause(index)
+        tasks, groups = (console.open(path, gateway=gateway) for path in ("/tasks", "/groups"))
+        for page in tasks, groups:
+            expect(page.locator("main")).to_contain_text("this may be incomplete")
+        expect(tasks.locator('td[data-label="Failed"]')).to_have_text("unknown")
+        expect(groups.locator("main")).not_to_contain_text("There are no")
+        for page in tasks, groups:
+            page.close()
+        for index in frozen:
+            cluster.resume(index)

@@ -76,7 +76,8 @@ def test_a_list_says_when_its_figures_lack_a_broker(console, gateway):
     answer = gateway.ok("GET", "/v1/summaries/queues") | {"complete": False}
     page.route("**/v1/summaries/queues*", lambda route: route.fulfill(json=answer))
     page.goto("/#/queues")
-    expect(page.locator("main")).to_contain_text("These counts may be too low")
+    expect(page.locator("main")).to_contain_text("counts may be too low")
+    expect(page.locator("main")).not_to_contain_text("There are no")
 
 
 def test_unknown_addresses_and_names_say_so(console):

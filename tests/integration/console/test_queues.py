@@ -222,3 +222,11 @@ def test_the_question_gives_examples_without_counts_if_there_are_many_messages(c
     button(page, "Purge").click()
     expect(dialog(page)).to_contain_text("Their messages differ, for example:")
     expect(dialog(page).locator(".reason span")).to_have_text([re.compile(r"^\d+$")] * 5)
+
+
+@pytest.mark.parametrize("narrowing", ["field=to%3Dnobody", "failure=0000", "messages.q=nobody"])
+def test_a_filter_without_hits_does_not_deny_the_dead_letters(console, queue, narrowing):
+    queue.fail(["no such address"], [{"to": "ann"}])
+    queue.until(dead=1)
+    page = console.open(f"{queue.view}?tab=dead&{narrowing}")
+    expect(page.locator(".empty")).to_have_text("Nothing matches the filter.")

@@ -304,10 +304,7 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
         is_led = all(each.leader is not None for topic in known.values() for each in topic.partitions)
         now_ms = max((answer.now_ms for answer in answers.values()), default=0)
         queue_figures = tuple(
-            _queue_figures(
-                each, of_queues[each.topic, each.group], now_ms, is_complete=is_complete and is_led
-            )
-            for each in listed
+            _queue_figures(each, of_queues[each.topic, each.group], now_ms) for each in listed
         )
         group_figures = tuple(_group_figures(each, of_groups.get(each.group)) for each in consumers)
         return Figures(
@@ -480,17 +477,15 @@ def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> Topic
     )
 
 
-def _queue_figures(
-    queue: QueueListing, shares: Sequence[Any], now_ms: int, *, is_complete: bool
-) -> QueueFigures:
+def _queue_figures(queue: QueueListing, shares: Sequence[Any], now_ms: int) -> QueueFigures:
     reasons: Counter[str] = Counter()
     for each in shares:
         reasons.update(each.reasons)
     dead = sum(each.dead for each in shares)
-    # `dead` still counts dead letters that were deleted from their topic, but `dead_max` does not.
+    # `dead` still counts dead letters that were deleted from their topic, or that were retried or purged on a
+    # broker whose share is missing. `dead_max` counts neither.
     is_trimmed = any(each.has_deleted_letters for each in shares)
-    are_all_counted = is_complete and queue.settings.dead_letter  # so missing letters went with their topic
-    if (is_trimmed or are_all_counted) and all(each.HasField("dead_max") for each in shares):
+    if (is_trimmed or queue.settings.dead_letter) and all(each.HasField("dead_max") for each in shares):
         dead = min(dead, sum(each.dead_max for each in shares))
     return QueueFigures(
         topic=queue.topic,

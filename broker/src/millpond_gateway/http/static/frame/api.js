@@ -95,3 +95,13 @@ export async function* steps(method, path, options = {}) {
     after = step.next;
   } while (after);
 }
+
+// The rows of a list. If the response lacks a broker's data, so may each row, and is marked for `atLeast`.
+export const rowsOf = (response, items) => response[items].map((row) => (response.complete === false ? { ...row, complete: false } : row));
+
+// All pages of a list.
+export async function wholeList(path, items, query, signal) {
+  const pages = [];
+  for await (const page of steps("GET", path, { query: { ...query, limit: 1000 }, signal })) pages.push(page);
+  return { rows: pages.flatMap((page) => rowsOf(page, items)), complete: pages.every((page) => page.complete !== false) };
+}

@@ -9,6 +9,12 @@ export const count = orDash(WHOLE.format);
 export const compact = orDash((number) => SHORT.format(number < 1 ? Math.round(100 * number) / 100 : number));
 export const plural = (number, one, many = `${one}s`) => `${count(number)} ${number === 1 ? one : many}`;
 
+// A sum over brokers. Without `complete` data it is only a lower bound, and 0 says nothing.
+export function atLeast({ complete = true }, number, format = count) {
+  if (complete) return format(number);
+  return number ? `${format(number)}+` : "unknown";
+}
+
 // Tenths below ten. Sentences from the gateway stand beside these times, so its `duration_in_words` rounds alike.
 const rounded = (number) => (Math.abs(number) < 10 ? Math.round(10 * number) / 10 : Math.round(number));
 

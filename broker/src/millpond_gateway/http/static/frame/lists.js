@@ -2,7 +2,7 @@
 //
 // A column is {label, note, cell(row), number, wide, sort(row)}. A `wide` one takes the remaining width and is clipped.
 import { address, useQuery } from "./address.js";
-import { api } from "./api.js";
+import { api, rowsOf } from "./api.js";
 import { Download } from "./download.js";
 import { count } from "./format.js";
 import { Icon } from "./icons.js";
@@ -18,7 +18,7 @@ const TYPING_MS = 250;
 export const firstPages = () =>
   Object.fromEntries(Object.keys(address.get().query).filter((key) => /\.(page|after|skipped)$/.test(key)).map((key) => [key, null]));
 
-export const Incomplete = () => html`<${Notice} tone="warn">These counts may be too low: data from a broker is missing.<//>`;
+export const Incomplete = () => html`<${Notice} tone="warn">Data from a broker is missing, so this may be incomplete and counts may be too low.<//>`;
 
 function Row({ row, columns, detail }) {
   const [isOpen, setOpen] = useState(false);
@@ -146,7 +146,7 @@ async function loadPage({ path, query, items, signal, seconds, show, isStopped }
   do {
     const answer = await api("GET", path, { query: { ...query, after: page.next, limit: PAGE_ROWS - page.rows.length }, signal, seconds });
     const scanned = page.scanned + (answer.scanned ?? 0);
-    page = { rows: [...page.rows, ...answer[items]], steps: page.steps + 1, scanned, next: answer.next, answer };
+    page = { rows: [...page.rows, ...rowsOf(answer, items)], steps: page.steps + 1, scanned, next: answer.next, answer };
     show(page);
   } while (page.next && page.rows.length < PAGE_ROWS && page.steps < STEPS_MAX && !isStopped());
   return page;
@@ -155,7 +155,10 @@ async function loadPage({ path, query, items, signal, seconds, show, isStopped }
 // A list that the gateway filters and pages. `items` names the rows in its answer, and `filter` the parameter for
 // the filter's text. `progress(page)` says how far a search has come. `download` is {file, fields}.
 // `columns` may be a function of the response, and `notice(response, error)` goes above the table.
-export function PagedList({ name, path, query: fixed, items, filter = "search", total, empty, tools, every, isLive, progress, download, columns, notice, ...table }) {
+// `empty` says that there are no rows at all, so it is not shown if `query` narrows the list: then set `isFiltered`.
+export function PagedList({
+  name, path, query: fixed, items, filter = "search", isFiltered, total, empty, tools, every, isLive, progress, download, columns, notice, ...table
+}) {
   const [query, setQuery] = useQuery();
   const [wanted, after] = [filter && query[`${name}.q`], query[`${name}.after`]];
   const skipped = parseInt(query[`${name}.skipped`]) || 0;
@@ -179,14 +182,15 @@ export function PagedList({ name, path, query: fixed, items, filter = "search", 
   const isShort = Boolean(page?.next) && page.rows.length < PAGE_ROWS;
   const searched = page && (progress ? progress(page) : isShort && page.scanned > 0 && `${count(page.scanned)} searched`);
   const given = typeof total === "function" ? page && total(page.answer) : wanted ? null : total;
-  const nothing = isShort ? "No results yet." : after ? "No more results." : wanted ? "Nothing matches the filter." : empty;
+  const isIncomplete = page?.answer.complete === false;
+  const nothing = isShort || isIncomplete ? "No results yet." : after ? "No more results." : wanted || isFiltered ? "Nothing matches the filter." : empty;
   return html`
     <div class="list">
       <div class="tools">${filter && html`<${Filter} name="${name}.q" label="Filter ${name}" />`}${tools}</div>
       <${Loaded} of=${result}>${({ rows }) => html`
         <${Fragment}>
           ${notice?.(page.answer, result.error)}
-          ${page.answer.complete === false && html`<${Incomplete} />`}
+          ${isIncomplete && html`<${Incomplete} />`}
           ${loading && isShort && html`
             <div class="searching">
               <${Spinner}>Searching… ${searched}<//>

@@ -1,21 +1,18 @@
 // One app of millpond.tasks: its jobs, failures, queues, workers, declared tasks and latencies.
-import { Action, api, Badge, count, duration, go, href, html, Incomplete, List, Loaded, Page, REFRESH_MS, steps, Tabs, url, useData, useLoad, useRights, useTab } from "../frame/index.js";
+import {
+  Action, api, atLeast, Badge, count, duration, go, href, html, Incomplete, List, Loaded, Page, REFRESH_MS, Tabs, url, useData, useLoad, useRights, useTab,
+  wholeList,
+} from "../frame/index.js";
 import { Failures } from "./failures.js";
 import { History } from "./history.js";
 import { Jobs, useMayChange } from "./jobs.js";
 import { isAtDepth, Pause, queueColumns } from "./queues.js";
 import { countWorkers, Workers } from "./workers.js";
 
-async function whole(path, items, query, signal) {
-  const pages = [];
-  for await (const page of steps("GET", path, { query: { ...query, limit: 1000 }, signal })) pages.push(page);
-  return { rows: pages.flatMap((page) => page[items]), complete: pages.every((page) => page.complete !== false) };
-}
-
 async function load(app, signal) {
   const [{ rows: tasks }, { rows: queues, complete }] = await Promise.all([
-    whole(url`/v1/apps/${app}/tasks`, "tasks", {}, signal),
-    whole("/v1/summaries/queues", "queues", { app }, signal),
+    wholeList(url`/v1/apps/${app}/tasks`, "tasks", {}, signal),
+    wholeList("/v1/summaries/queues", "queues", { app }, signal),
   ]);
   return { tasks, complete, queues: queues.map((queue) => ({ ...queue, name: queue.topic.slice(`tasks.${app}.queue-`.length).replace(/\.task-(.*)/, " (task $1)") })) };
 }
@@ -93,13 +90,13 @@ export function App({ app }) {
   const badges = html`
     ${queues.some((queue) => queue.paused) && html`<${Badge} tone="warn">queue paused<//>`}
     ${queues.some(isAtDepth) && html`<${Badge} tone="bad">queue full<//>`}
-    ${queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">no workers for queued jobs<//>`}`;
+    ${result.data?.complete && queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">no workers for queued jobs<//>`}`;
   return html`<${Page} title=${app} trail=${[["Tasks", href(["tasks"])]]} badges=${badges}>
     <${Loaded} of=${result}>${({ tasks, complete }) => html`
       ${!complete && html`<${Incomplete} />`}
       <${Tabs} tabs=${[
-        ["jobs", "Jobs"], ["failures", "Failures", sum("dead")], ["queues", "Queues", queues.length],
-        ["workers", "Workers", countWorkers(queues)], ["tasks", "Tasks", tasks.length], ["latency", "Latency"],
+        ["jobs", "Jobs"], ["failures", "Failures", atLeast({ complete }, sum("dead"))], ["queues", "Queues", queues.length],
+        ["workers", "Workers", atLeast({ complete }, countWorkers(queues))], ["tasks", "Tasks", tasks.length], ["latency", "Latency"],
       ]} />
       <${Tab} app=${app} tasks=${tasks} queues=${queues} />
     `}<//>

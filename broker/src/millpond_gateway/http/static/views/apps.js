@@ -1,5 +1,5 @@
 // All apps of millpond.tasks.
-import { api, count, Field, go, href, html, Notice, Page, PagedList, steps, url, useState } from "../frame/index.js";
+import { api, atLeast, count, Field, go, href, html, Notice, Page, PagedList, steps, url, useState } from "../frame/index.js";
 import { countColumns } from "./queues.js";
 
 const APPS_AT_ONCE = 10;
@@ -8,7 +8,7 @@ const COLUMNS = [
   { label: "App", wide: true, cell: (row) => html`<a href=${href(["tasks", row.app])}>${row.app}</a>` },
   { label: "Queues", number: true, cell: (row) => count(row.queues) },
   ...countColumns(),
-  { label: "Scheduled", number: true, cell: (row) => count(row.scheduled) },
+  { label: "Scheduled", number: true, cell: (row) => atLeast(row, row.scheduled) },
 ];
 
 // Asks each app that the user may see. An app that cannot be asked is not taken to lack the job.

@@ -1,5 +1,5 @@
 // The brokers: their state, their share of the data, their load and clients, and what happened to them.
-import { Badge, bytes, Card, compact, count, Empty, html, List, Loaded, Notice, Page, Stats, Tabs, useData, useTab } from "../frame/index.js";
+import { atLeast, Badge, bytes, Card, compact, count, Empty, html, List, Loaded, Notice, Page, Stats, Tabs, useData, useTab } from "../frame/index.js";
 import { BrokerState, clientName, cpuOf, Events, loopLagOf, useBrokerLoad } from "./cluster.js";
 
 const EVENTS_MAX = 200;
@@ -44,7 +44,7 @@ function BrokerList() {
           { label: "Running", value: `${running} of ${brokers.length}`, tone: running < brokers.length ? "bad" : "" },
           { label: "Controller", value: controller ? `Broker ${controller.id}` : "none", tone: controller ? "" : "bad" },
           { label: "Replicas", value: count(sum(brokers, "replicas")) },
-          { label: "Stored", value: bytes(sum(brokers, "size_bytes")) },
+          { label: "Stored", value: atLeast({ complete: brokers.every((broker) => broker.size_bytes !== null) }, sum(brokers, "size_bytes"), bytes) },
         ]} />
         <${List} name="brokers" rows=${brokers.map((broker) => ({ ...broker, load: loadOf(broker.id) }))} columns=${COLUMNS} rowKey=${(broker) => broker.id}
           text=${(broker) => `${broker.id} ${broker.address} ${broker.rack} ${broker.state} ${broker.version}`} />`;

@@ -55,6 +55,6 @@ export function Failures({ path, filter, noun, allowed, oneHref, allHref, hasTas
       ${isCut ? html`<button type="button" class="small" onClick=${() => setStepsMax(Infinity)}>Count all</button>` : "Still counting…"}
     <//>`}
     <${List} name="failures" rows=${rows} columns=${columns} rowKey=${(row) => row.failure}
-      text=${(row) => [row.exception, row.message, ...row.messages.keys(), row.place, row.task].join(" ")} empty="No permanent failures." />
+      text=${(row) => [row.exception, row.message, ...row.messages.keys(), row.place, row.task].join(" ")} empty=${isWhole ? "No permanent failures." : "No results yet."} />
   `}<//>`;
 }

@@ -108,5 +108,5 @@ export function Jobs({ app, tasks, queues }) {
     <${States} app=${app} state=${state} waiting=${waiting} filter=${{ task, queue }} />
     ${failure && html`<${Notice} tone="info">Filtered to one failure type. <a href=${href(["tasks", app], { tab: "jobs", state, waiting })}>Show all</a><//>`}
     <${PagedList} name="jobs" path=${`${path}/search`} query=${chosen} items="jobs" filter="text" columns=${columns} download=${{ file: `${app}-jobs`, fields: FIELDS }}
-      rowKey=${(job) => job.id} tools=${tools} empty=${state ? `No ${kind} jobs.` : "There are no jobs."} />`;
+      rowKey=${(job) => job.id} tools=${tools} isFiltered=${which.length > 0} empty=${state ? `No ${kind} jobs.` : "There are no jobs."} />`;
 }

@@ -121,6 +121,6 @@ export function Messages({ topic }) {
         : html`
           <${PagedList} name="messages" path=${path} query=${{ ...filters, ...start }} items="messages" filter=${null} every=${0} progress=${progress}
             download=${{ file: topic.name, fields: messageFields((row) => row) }}
-            columns=${COLUMNS} rowKey=${keyOf} detail=${detail} empty=${isSearch ? "No matching messages." : "No messages."} />`}
+            columns=${COLUMNS} rowKey=${keyOf} detail=${detail} isFiltered=${isSearch || Boolean(partition || offset || time)} empty="No messages." />`}
     </section>`;
 }

@@ -1,8 +1,9 @@
 // The cluster, what needs attention, the last hour in charts, and the apps, queues and groups.
-import { Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, Table, useData, useQuery } from "../frame/index.js";
+import { atLeast, Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, rowsOf, Table, useData, useQuery } from "../frame/index.js";
 import { Cluster, Events, useBrokerLoad } from "./cluster.js";
 import { lagOf } from "./groups.js";
 import { History } from "./history.js";
+import { deadIn } from "./queues.js";
 
 const FIRST_ROWS = 5;
 const TABS = { dead_letters: "failures", no_workers: "workers", queue_failing: "waiting" };
@@ -60,30 +61,24 @@ function WorstFirst({ isOverloaded }) {
     <//>`;
 }
 
+const deadOf = (row, link) => (deadIn(row) ? html`<a class="bad" href=${link}>${atLeast(row, row.dead)}</a>` : atLeast(row, 0));
+
 const QUEUES = [
   {
     label: "Queue",
     wide: true,
     cell: ({ topic, group }) => html`<a href=${href(["queues", topic, group])}>${topic}</a> <span class="quiet">${group}</span>`,
   },
-  { label: "Workers", number: true, cell: (queue) => count(queue.workers) },
-  { label: "Backlog", number: true, cell: (queue) => count(queue.ready + queue.leased + queue.waiting) },
-  {
-    label: "Dead",
-    number: true,
-    cell: ({ topic, group, dead }) => (dead ? html`<a class="bad" href=${href(["queues", topic, group], { tab: "dead" })}>${count(dead)}</a>` : count(dead)),
-  },
+  { label: "Workers", number: true, cell: (queue) => atLeast(queue, queue.workers) },
+  { label: "Backlog", number: true, cell: (queue) => atLeast(queue, queue.ready + queue.leased + queue.waiting) },
+  { label: "Dead", number: true, cell: (queue) => deadOf(queue, href(["queues", queue.topic, queue.group], { tab: "dead" })) },
 ];
 
 const APPS = [
   { label: "App", wide: true, cell: ({ app }) => html`<a href=${href(["tasks", app])}>${app}</a>` },
-  { label: "Workers", number: true, cell: (app) => count(app.workers) },
-  { label: "Unfinished jobs", number: true, cell: (app) => count(app.ready + app.leased + app.waiting) },
-  {
-    label: "Failed jobs",
-    number: true,
-    cell: ({ app, dead }) => (dead ? html`<a class="bad" href=${href(["tasks", app], { tab: "failures" })}>${count(dead)}</a>` : count(dead)),
-  },
+  { label: "Workers", number: true, cell: (app) => atLeast(app, app.workers) },
+  { label: "Unfinished jobs", number: true, cell: (app) => atLeast(app, app.ready + app.leased + app.waiting) },
+  { label: "Failed jobs", number: true, cell: (app) => deadOf(app, href(["tasks", app.app], { tab: "failures" })) },
 ];
 
 const GROUPS = [
@@ -100,11 +95,11 @@ function FirstRows({ title, name, section = name, result, columns, isOptional })
   if (isOptional && !total) return null;
   return html`
     <${Card} title=${title} actions=${total > FIRST_ROWS && html`<a href=${href([section])}>All ${count(total)} ${name}</a>`}>
-      <${Loaded} of=${result}>${(data) => total
-        ? html`
-          ${!data.complete && html`<${Incomplete} />`}
-          <${Table} label=${name} rows=${data[name]} columns=${columns} rowKey=${(row) => row.app ?? `${row.topic}/${row.group}`} />`
-        : html`<p class="quiet">There are no ${name}.</p>`}
+      <${Loaded} of=${result}>${(data) => html`
+        ${!data.complete && html`<${Incomplete} />`}
+        ${total
+          ? html`<${Table} label=${name} rows=${rowsOf(data, name)} columns=${columns} rowKey=${(row) => row.app ?? `${row.topic}/${row.group}`} />`
+          : data.complete && html`<p class="quiet">There are no ${name}.</p>`}`}
       <//>
     <//>`;
 }

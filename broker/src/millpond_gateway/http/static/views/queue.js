@@ -62,7 +62,7 @@ function Messages({ topic, group, state, total }) {
     ${query.failure && html`<${Notice} tone="info">Filtered to one failure type. <a href=${href(["queues", topic, group], { tab: state })}>Show all</a><//>`}
     <${PagedList} name="messages" path=${url`/v1/queues/${topic}/search`} query=${chosen} items="messages" filter="text"
       download=${total > 0 && { file: `${topic}-${state}`, fields: FIELDS }}
-      total=${isFiltered ? undefined : total} columns=${columns} rowKey=${(row) => row.ref} tools=${tools} empty=${STATES[state].empty} />`;
+      isFiltered=${isFiltered} total=${isFiltered ? undefined : total} columns=${columns} rowKey=${(row) => row.ref} tools=${tools} empty=${STATES[state].empty} />`;
 }
 
 function Settings({ topic, group }) {

@@ -1,8 +1,11 @@
 // All work queues, and the parts of their rows that the views of tasks share.
-import { Action, api, Badge, count, duration, href, html, Page, PagedList, url, useRights } from "../frame/index.js";
+import { Action, api, atLeast, Badge, count, duration, href, html, Page, PagedList, url, useRights } from "../frame/index.js";
 import { alarming } from "./states.js";
 
 export const isAtDepth = ({ ready, unjudged = 0, leased, waiting, depth }) => Boolean(depth) && ready - unjudged + leased + waiting >= depth;
+
+// A topic's work queues share its dead-letter topic, so without every broker's data, their count is not even a lower bound.
+export const deadIn = (row) => (row.complete === false && !row.app ? 0 : row.dead);
 
 export const QueueState = ({ queue }) => html`<${Activity} queue=${queue} /> ${isAtDepth(queue) && html`<${Badge} tone="bad">full<//>`}`;
 
@@ -10,6 +13,7 @@ function Activity({ queue }) {
   if (queue.paused) return html`<${Badge} tone="warn">paused<//>`;
   if (queue.failing) return html`<${Badge} tone="bad">failing<//>`;
   if (queue.workers) return html`<${Badge} tone="good">working<//>`;
+  if (queue.complete === false) return html`<${Badge}>unknown<//>`;
   return html`<${Badge} tone=${queue.ready + queue.waiting ? "bad" : "quiet"}>no workers<//>`;
 }
 
@@ -22,11 +26,11 @@ export function Pause({ queue: { topic, group, paused }, small }) {
 
 // The labels of the counts are those for messages, or for the jobs of tasks.
 export const countColumns = ([ready, leased, waiting, dead] = ["Queued", "In flight", "Deferred", "Failed"]) => [
-  { label: "Workers", number: true, cell: (row) => count(row.workers) },
-  { label: ready, number: true, cell: (row) => (row.unjudged ? `up to ${count(row.ready)}` : count(row.ready)) },
-  { label: leased, number: true, cell: (row) => count(row.leased) },
-  { label: waiting, number: true, cell: (row) => count(row.waiting) },
-  { label: dead, number: true, cell: (row) => alarming(row.dead, count(row.dead)) },
+  { label: "Workers", number: true, cell: (row) => atLeast(row, row.workers) },
+  { label: ready, number: true, cell: (row) => (row.unjudged && row.complete !== false ? `up to ${count(row.ready)}` : atLeast(row, row.ready - (row.unjudged ?? 0))) },
+  { label: leased, number: true, cell: (row) => atLeast(row, row.leased) },
+  { label: waiting, number: true, cell: (row) => atLeast(row, row.waiting) },
+  { label: dead, number: true, cell: (row) => alarming(deadIn(row), atLeast(row, deadIn(row))) },
 ];
 
 export const queueColumns = (labels) => [
@@ -38,7 +42,7 @@ export const queueColumns = (labels) => [
 export const QUEUE_COLUMNS = [
   { label: "Topic", wide: true, cell: (row) => html`<a href=${href(["queues", row.topic, row.group])}>${row.topic}</a>` },
   { label: "Group", cell: (row) => html`<span class="short" title=${row.group}>${row.group}</span>` },
-  { label: "Backlog", number: true, cell: (row) => count(row.ready + row.leased + row.waiting) },
+  { label: "Backlog", number: true, cell: (row) => atLeast(row, row.ready + row.leased + row.waiting) },
   ...queueColumns(["Ready", "Leased", "Waiting", "Dead"]),
 ];
 

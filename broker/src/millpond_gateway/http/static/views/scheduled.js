@@ -52,6 +52,6 @@ export function Scheduled() {
   return html`<${Page} title="Scheduled">
     <${PagedList} name="scheduled" path="/v1/scheduled" query=${{ repeating, topic }} items="scheduled" columns=${COLUMNS} rowKey=${pathOf}
       detail=${(row) => html`<${Contents} row=${row} />`} tools=${html`<${Choice} name="repeating" label="Type" options=${KINDS} />`}
-      empty="No scheduled messages." />
+      isFiltered=${Boolean(repeating || topic)} empty="No scheduled messages." />
   <//>`;
 }

@@ -1,6 +1,6 @@
 // One topic: its size, its messages, its partitions, its readers and its settings.
 import {
-  Action, api, bytes, Card, count, Dialog, Field, go, href, html, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats, steps, Tabs, url,
+  Action, api, atLeast, bytes, Card, count, Dialog, Field, go, href, html, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats, steps, Tabs, url,
   useData, useRights, useTab,
 } from "../frame/index.js";
 import { GROUP_COLUMNS } from "./groups.js";
@@ -13,7 +13,9 @@ import { Settings } from "./topic-settings.js";
 
 const messagesIn = (partition) => (partition.high_watermark === null ? null : partition.high_watermark - partition.log_start);
 const sum = (partitions, of) => partitions.reduce((total, partition) => total + (of(partition) ?? 0), 0);
-const sizeOf = (partitions) => bytes(sum(partitions, (partition) => partition.size_bytes));
+const isKnown = (partitions) => partitions.every((partition) => messagesIn(partition) !== null);
+const totalOf = (partitions, of, format) => atLeast({ complete: isKnown(partitions) }, sum(partitions, of), format);
+const sizeOf = (partitions) => totalOf(partitions, (partition) => partition.size_bytes, bytes);
 const numbers = (label, of, format = count) => ({ label, number: true, cell: (partition) => format(of(partition)), sort: of });
 
 function Storage({ topic }) {
@@ -73,8 +75,7 @@ async function deletedWith(name, signal) {
 // Counts anew, since the numbers on the page may be old.
 async function askToDelete(name, signal) {
   const { partitions } = await api("GET", url`/v1/topics/${name}`, { signal });
-  const isKnown = partitions.every((partition) => messagesIn(partition) !== null);
-  const messages = `${isKnown ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
+  const messages = `${isKnown(partitions) ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
   const others = await deletedWith(name, signal);
   return {
     title: `Delete ${name}?`,
@@ -105,7 +106,7 @@ export function Topic({ topic: name }) {
     <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
       <${Loaded} of=${result}>${(topic) => html`
         <${Stats} items=${[
-          { label: "Messages", value: count(sum(topic.partitions, messagesIn)), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
+          { label: "Messages", value: totalOf(topic.partitions, messagesIn), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
           { label: "Size", value: sizeOf(topic.partitions) },
           { label: "Partitions", value: count(topic.partitions.length) },
           { label: "Replicas", value: count(topic.replicas), note: `min. in-sync: ${topic.min_insync}` },

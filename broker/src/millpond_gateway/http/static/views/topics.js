@@ -1,5 +1,5 @@
 // The list of topics, and the dialog that creates one.
-import { Action, api, Badge, bytes, Choice, compact, count, Dialog, Field, go, href, html, Page, PagedList, useQuery, useRights } from "../frame/index.js";
+import { Action, api, atLeast, Badge, bytes, Choice, compact, count, Dialog, Field, go, href, html, Page, PagedList, useQuery, useRights } from "../frame/index.js";
 
 const DAY_MS = 86_400_000;
 
@@ -15,9 +15,9 @@ const COLUMNS = [
   },
   { label: "Partitions", number: true, cell: (topic) => count(topic.partitions) },
   { label: "Replicas", number: true, cell: (topic) => count(topic.replicas) },
-  { label: "Messages", number: true, cell: (topic) => count(topic.messages) },
-  { label: "Size", number: true, cell: (topic) => bytes(topic.size_bytes) },
-  { label: "Written/s", number: true, cell: (topic) => compact(topic.records_in) },
+  { label: "Messages", number: true, cell: (topic) => atLeast(topic, topic.messages) },
+  { label: "Size", number: true, cell: (topic) => atLeast(topic, topic.size_bytes, bytes) },
+  { label: "Written/s", number: true, cell: (topic) => atLeast(topic, topic.records_in, compact) },
 ];
 
 function NewTopic({ close }) {
