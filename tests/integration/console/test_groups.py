@@ -105,11 +105,27 @@ def test_a_reset_to_the_end_skips_no_more_than_its_preview_said(console, gateway
     button(page, "Reset offsets").click()
     dialog(page).get_by_label("Move to").select_option("End")
     expect(dialog(page)).to_contain_text("skip 3 records")
+    with page.expect_request_finished(lambda request: request.method == "POST"):
+        pass  # the next refresh is a second away
+    page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")  # which stops refreshes
     first = client.admin.describe_group(group.name).offsets[0]
     gateway.ok("POST", f"/v1/topics/{first.topic}/messages", {"value": "late", "partition": first.partition})
     button(dialog(page), "Reset").click()
     expect(dialog(page)).to_have_count(0)
     assert sum(each.lag_records for each in client.admin.describe_group(group.name).offsets) == 1
+
+
+def test_an_open_reset_dialog_follows_the_group_until_its_members_have_stopped(console, gateway, group):
+    page = console.open(group.view)
+    button(page, "Reset offsets").click()
+    expect(dialog(page)).to_contain_text("read 5 records again")
+    polled = gateway.ok("POST", f"{group.member}/poll", {"wait": 20})
+    gateway.ok("POST", f"{group.member}/commit", {"done": polled["done"]})
+    expect(dialog(page)).to_contain_text("read 8 records again")
+    expect(button(dialog(page), "Reset")).to_be_disabled()
+    gateway.ok("DELETE", group.member)
+    expect(button(dialog(page), "Reset")).to_be_enabled()
+    expect(dialog(page)).not_to_contain_text("Stop all members")
 
 
 def test_a_reset_shows_and_moves_the_priorities_too(console, gateway, client, group):

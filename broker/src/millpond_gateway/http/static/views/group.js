@@ -57,7 +57,7 @@ function Actions({ found }) {
     label: "Delete group",
   };
   return html`
-    <${Action} label="Reset offsets" allowed=${allowed && offsets.length > 0} dialog=${(close) => html`<${Reset} found=${found} close=${close} />`} />
+    <${Action} label="Reset offsets" allowed=${allowed && offsets.length > 0} dialog=${(close) => html`<${Reset} initial=${found} close=${close} />`} />
     <${Action} label="Delete" danger allowed=${allowed && members.length === 0} confirm=${confirm} run=${remove} done="Group deleted." />`;
 }
 

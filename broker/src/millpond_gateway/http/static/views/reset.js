@@ -1,5 +1,6 @@
-// The dialog that resets a group's offsets. It can be sent only while it shows the preview of its fields.
-import { api, count, Dialog, Field, html, Notice, plural, Table, url, useLoad, useState } from "../frame/index.js";
+// The dialog that resets a group's offsets. It can be sent only while it shows the preview of its fields,
+// and that preview follows the group.
+import { api, count, Dialog, Field, html, Notice, plural, Table, url, useData, useLoad, useState } from "../frame/index.js";
 
 const TARGETS = [["beginning", "Beginning"], ["end", "End"], ["timestamp", "Timestamp"], ["offset", "Offset"], ["shift", "Relative offset"]];
 const INPUTS = {
@@ -43,14 +44,15 @@ async function apply(path, changes, { signal, progress }) {
   }
 }
 
-export function Reset({ found, close }) {
+export function Reset({ initial, close }) {
+  const found = useData(url`/v1/groups/${initial.group}`, {}, { isLive: true }).data ?? initial;
   const topics = [...new Set(found.offsets.map((each) => each.topic))];
   const [form, setForm] = useState({ topic: topics[0], partition: "", target: "beginning", amount: "" });
   const [path, body, isInUse] = [url`/v1/groups/${found.group}/offsets`, bodyOf(form), found.members.length > 0];
   const asked = JSON.stringify(body);
   const { data, error } = useLoad(async (signal) => (
     body ? { asked, ...(await api("POST", path, { body: { ...body, dry_run: true }, signal })) } : {}
-  ), [asked, isInUse], { every: 0 });
+  ), [asked, isInUse], { isLive: true });
   const changes = data?.asked === asked && !error ? data.changes : null;
   const bound = (name, others) => ({ name, value: form[name], onInput: (event) => setForm({ ...form, ...others, [name]: event.target.value }) });
   const partitions = found.offsets.filter((each) => each.topic === form.topic).map((each) => [String(each.partition), String(each.partition)]);
