@@ -156,3 +156,20 @@ def test_a_topic_names_the_groups_and_queues_that_read_it(console, gateway, grou
     expect(rows(page, "archiver").locator("td").nth(2)).to_have_text("8")
     expect(link(page, group.name)).to_be_visible()
     console.check("topic-readers")
+
+
+def test_the_question_before_deleting_a_topic_names_its_groups_and_unfinished_messages(
+    console, gateway, group
+):
+    gateway.ok("POST", "/v1/queues", {"topic": group.topic, "group": "archiver"})
+    page = console.open(f"/topics/{group.topic}?tab=readers")
+    expect(rows(page, "archiver").locator("td").nth(2)).to_have_text("8")
+    expect(rows(page, FOREIGN).locator("td").nth(1)).to_have_text("3")
+    button(page, "Delete").click()
+    expect(dialog(page)).to_contain_text(f"Group {group.name} has 1 member and 3 unread records.")
+    expect(dialog(page)).to_contain_text("Queue archiver has 0 workers and 8 unfinished messages.")
+    console.check("topic-delete")
+    page = console.open(f"/topics/{group.topic}", token=console.token(f"administer topic:{group.topic}"))
+    button(page, "Delete").click()
+    expect(dialog(page)).to_contain_text("This deletes 8 messages")
+    expect(dialog(page)).not_to_contain_text(FOREIGN)

@@ -269,3 +269,11 @@ def test_failures_are_charted_by_task(console, shop):
         "^Failed attempts per minute, by task: shop.resize up to [1-9].*shop.charge up to [1-9]"
     )
     expect(page.get_by_role("img", name=chart)).to_be_visible()
+
+
+def test_the_topics_of_an_app_are_not_main_topics(console, shop):
+    page = console.open(f"/topics?topics.q={shop.name}")
+    expect(page.locator(".empty")).to_have_text("Nothing matches the filter.")
+    page.get_by_label("Topic type").select_option("true")
+    for name in ("state", "queue-default"):
+        expect(link(page, f"tasks.{shop.name}.{name}")).to_be_visible()

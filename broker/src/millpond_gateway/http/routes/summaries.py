@@ -20,7 +20,9 @@ Complete = Annotated[bool, msgspec.Meta(description="False if the share of a bro
 
 
 class TopicListing(Listing, kw_only=True, forbid_unknown_fields=True):
-    """Which topics. `all` includes companions, such as those of dead letters, and the gateways' own."""
+    """Which topics. `all` includes companions, such as those of dead letters, and the internal topics of apps
+    and gateways.
+    """
 
     all: bool = False
     sort: Literal["name", "size"] = "name"
@@ -125,13 +127,17 @@ class SubjectSummaries(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+def _is_main(topic: TopicFigures) -> bool:
+    """Whether a topic is one that users write to and read themselves."""
+    is_of_app = app_in(topic.name) is not None or app_of_queue(topic.name) is not None
+    return topic.owner == topic.name and topic.name not in BUILT_IN_TOPICS and not is_of_app
+
+
 async def summarize_topics(gateway: Gateway, call: HttpCall) -> TopicSummaries:
     """List topics with their sizes, rates and the health of their partitions."""
     wanted: TopicListing = call.query
     figures = await (await gateway.admin()).measure(queues=False, groups=False)
-    found = [
-        it for it in figures.topics if wanted.all or (it.owner == it.name and it.name not in BUILT_IN_TOPICS)
-    ]
+    found = [it for it in figures.topics if wanted.all or _is_main(it)]
     topics, after, total = listing_of(
         found, wanted, lambda it: (-it.size_bytes if wanted.sort == "size" else 0, it.name), tuple[int, str]
     )

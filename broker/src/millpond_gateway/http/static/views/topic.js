@@ -1,7 +1,7 @@
 // One topic: its size, its messages, its partitions, its readers and its settings.
 import {
-  Action, api, atLeast, bytes, Card, count, Dialog, Field, go, href, html, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats, steps, Tabs, url,
-  useData, useRights, useTab,
+  Action, api, atLeast, bytes, Card, count, Dialog, Field, go, href, html, Incomplete, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats,
+  Tabs, url, useData, useRights, useTab, wholeList,
 } from "../frame/index.js";
 import { GROUP_COLUMNS } from "./groups.js";
 import { History } from "./history.js";
@@ -12,7 +12,7 @@ import { Send } from "./send.js";
 import { Settings } from "./topic-settings.js";
 
 const messagesIn = (partition) => (partition.high_watermark === null ? null : partition.high_watermark - partition.log_start);
-const sum = (partitions, of) => partitions.reduce((total, partition) => total + (of(partition) ?? 0), 0);
+const sum = (rows, of) => rows.reduce((total, row) => total + (of(row) ?? 0), 0);
 const isKnown = (partitions) => partitions.every((partition) => messagesIn(partition) !== null);
 const totalOf = (partitions, of, format) => atLeast({ complete: isKnown(partitions) }, sum(partitions, of), format);
 const sizeOf = (partitions) => totalOf(partitions, (partition) => partition.size_bytes, bytes);
@@ -58,28 +58,38 @@ function AddPartitions({ topic, close }) {
 }
 
 // What is deleted with a topic: its companions, such as its priorities and dead letters, and its scheduled messages.
-async function deletedWith(name, signal) {
-  const found = [];
-  let [scheduled, isWhole] = [0, true];
-  for await (const { topics, complete } of steps("GET", "/v1/summaries/topics", { query: { all: true, limit: 1000 }, signal })) {
-    isWhole &&= complete;
-    for (const each of topics.filter((topic) => topic.name === name || topic.owner === name)) {
-      scheduled += each.scheduled;
-      if (each.name !== name) found.push(`${each.name} with ${plural(each.messages, "message")}`);
-    }
-  }
+function deletedWith(name, topics) {
+  const family = topics.filter((topic) => topic.name === name || topic.owner === name);
+  const found = family.filter((topic) => topic.name !== name).map((topic) => `${topic.name} with ${plural(topic.messages, "message")}`);
+  const scheduled = sum(family, (topic) => topic.scheduled);
   if (scheduled) found.push(plural(scheduled, "scheduled message"));
-  return [found.length > 0 && `It also deletes ${found.join(", ")}.`, !isWhole && "A broker did not respond, so there may be more."].filter(Boolean).join(" ");
+  return found.length > 0 && `It also deletes ${found.join(", ")}.`;
+}
+
+// A group's lag is that in all its topics.
+function usersOf(groups, queues) {
+  const lagOf = ({ lag_records: lag, topics }) => (lag ? ` and ${plural(lag, "unread record")}${topics.length > 1 ? ` in ${topics.length} topics` : ""}` : "");
+  const backlogOf = ({ ready, leased, waiting }) => plural(ready + leased + waiting, "unfinished message");
+  return [
+    ...groups.map((each) => `Group ${each.group} has ${plural(each.members, "member")}${lagOf(each)}.`),
+    ...queues.map((each) => `Queue ${each.group} has ${plural(each.workers, "worker")} and ${backlogOf(each)}.`),
+  ];
 }
 
 // Counts anew, since the numbers on the page may be old.
 async function askToDelete(name, signal) {
   const { partitions } = await api("GET", url`/v1/topics/${name}`, { signal });
   const messages = `${isKnown(partitions) ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
-  const others = await deletedWith(name, signal);
+  const list = (items, query) => wholeList(`/v1/summaries/${items}`, items, query, signal);
+  const lists = await Promise.all([list("topics", { all: true }), list("groups", { topic: name }), list("queues", { topic: name })]);
+  const [topics, groups, queues] = lists.map(({ rows }) => rows);
+  const users = usersOf(groups, queues);
   return {
     title: `Delete ${name}?`,
-    body: html`This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. ${others} It cannot be undone.`,
+    body: html`
+      <p>This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. ${deletedWith(name, topics)} It cannot be undone.</p>
+      ${users.length > 0 && html`<${Notice} tone="warn"><div><b>The topic has consumers.</b>${users.map((text) => html`<p>${text}</p>`)}</div><//>`}
+      ${!lists.every(({ complete }) => complete) && html`<${Incomplete} />`}`,
     label: "Delete topic",
     typed: name,
   };

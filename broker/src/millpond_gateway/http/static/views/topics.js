@@ -44,11 +44,11 @@ export function Topics() {
   const may = useRights();
   const create = html`<${Action} label="Create a topic" primary allowed=${may("administer", "topic")} dialog=${(close) => html`<${NewTopic} close=${close} />`} />`;
   const tools = html`
-    <${Choice} name="all" label="Topic type" options=${[["", "Main topics"], ["true", "Include dead-letter and built-in"]]} />
+    <${Choice} name="all" label="Topic type" options=${[["", "Main topics"], ["true", "Include dead-letter and internal"]]} />
     <${Choice} name="sort" label="Sort order" options=${[["", "By name"], ["size", "Largest first"]]} />`;
   return html`
     <${Page} title="Topics" actions=${create}>
       <${PagedList} name="topics" path="/v1/summaries/topics" query=${{ all, sort }} items="topics" columns=${COLUMNS}
-        rowKey=${(topic) => topic.name} tools=${tools} empty="There are no topics yet." />
+        rowKey=${(topic) => topic.name} tools=${tools} empty=${all ? "There are no topics yet." : "There are no main topics yet."} />
     <//>`;
 }
