@@ -104,3 +104,24 @@ def test_with_two_brokers_frozen_no_view_invents_failures_or_denies_groups(conso
             page.close()
         for index in frozen:
             cluster.resume(index)
+
+
+def test_a_broker_that_is_restarted_immediately_keeps_its_outage_on_the_overview(console):
+    console.expect_refusal(503)
+    with LocalCluster(3) as cluster, running(cluster.bootstrap) as gateway:
+        gateway.ok("POST", "/v1/topics", {"name": "orders", "partitions": 6})
+        killed = block_until(lambda: gateway.ok("GET", "/v1/cluster/state")["controller"])
+        cluster.kill(killed - 1)
+        cluster.restart(killed - 1)
+        page = console.open("/", gateway=gateway)
+        card = page.get_by_role("region", name=f"Broker {killed}")
+        expect(card).to_contain_text(re.compile(r"running.*In sync\s*6 of 6"))
+        outage = f"broker {killed} was fenced because"
+        expect(card).to_contain_text(outage)
+        events = page.get_by_role("list", name="Events")
+        expect(events).to_contain_text(f"broker {killed} joined")
+        expect(events).to_contain_text(outage)
+        expect(events.get_by_role("listitem")).to_have_count(5)
+        expect(page.locator(".broker", has_text="was fenced")).to_have_count(1)
+        console.check("overview-after-restart")
+        page.close()

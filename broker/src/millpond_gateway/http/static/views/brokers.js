@@ -1,8 +1,7 @@
 // The brokers: their state, their share of the data, their load and clients, and what happened to them.
 import { atLeast, Badge, bytes, Card, compact, count, Empty, html, List, Loaded, Notice, Page, Stats, Tabs, useData, useTab } from "../frame/index.js";
-import { BrokerState, clientName, cpuOf, Events, loopLagOf, useBrokerLoad } from "./cluster.js";
+import { BrokerState, clientName, cpuOf, Events, EVENTS_MAX, loopLagOf, useBrokerLoad } from "./cluster.js";
 
-const EVENTS_MAX = 200;
 const CLIENTS_MAX = 1000;
 const sum = (brokers, field) => brokers.reduce((total, broker) => total + (broker[field] ?? 0), 0);
 const problemsOf = (broker) => [broker.why, ...broker.troubles.map((problem) => problem.text)].filter(Boolean);

@@ -1,5 +1,8 @@
 // The live state of the cluster: its brokers, the health of its partitions, and its events.
-import { Badge, count, duration, exactTime, href, html, Loaded, Notice, Stats, useData } from "../frame/index.js";
+import { Badge, count, duration, exactTime, href, html, Loaded, Notice, Stats, Time, useData } from "../frame/index.js";
+
+export const EVENTS_MAX = 200;
+const OUTAGE_SHOWN_MS = 15 * 60_000; // a supervisor may restart a broker before anybody has looked
 
 const EVENT_TONES = {
   broker_fenced: "bad", partition_offline: "bad", isr_shrunk: "warn", broker_stopping: "warn", broker_joined: "good", isr_expanded: "good", gap: "gap quiet",
@@ -23,7 +26,23 @@ export function useBrokerLoad(clients = 1) {
   return { result, loadOf: (id) => data?.brokers.find((broker) => broker.id === id), silent: data?.silent ?? {} };
 }
 
-function Broker({ broker: { id, state, leaders, replicas, in_sync }, isController, isCurrent, load, silence }) {
+export const useEvents = (query) => useData("/v1/cluster/events", query, { isLive: true });
+
+// The latest event of each broker that was recently fenced.
+export function outagesIn(events) {
+  const recent = events.filter(({ kind, time }) => kind === "broker_fenced" && Date.now() - time < OUTAGE_SHOWN_MS);
+  return [...Map.groupBy(recent, (event) => event.broker).values()].map(([latest]) => latest);
+}
+
+// The newest events, except that outages keep their place, and the ISR changes that follow from them give way.
+function headlines(events, limit) {
+  const isRoutine = ({ kind, reason }) => kind === "isr_expanded" || (kind === "isr_shrunk" && reason.startsWith("broker_"));
+  const byImportance = new Set([...outagesIn(events), ...events.slice(0, 1), ...events.filter((event) => !isRoutine(event)), ...events]);
+  const chosen = [...byImportance].slice(0, limit);
+  return events.filter((event) => chosen.includes(event));
+}
+
+function Broker({ broker: { id, state, leaders, replicas, in_sync }, isController, isCurrent, load, silence, outage }) {
   const isRunning = state === "running";
   const facts = [["Leads", count(leaders)], ["In sync", `${count(in_sync)} of ${count(replicas)}`], ["CPU", cpuOf(load)], ["Loop lag", loopLagOf(load)]];
   const busiest = load?.overloaded && load.clients?.[0];
@@ -37,6 +56,7 @@ function Broker({ broker: { id, state, leaders, replicas, in_sync }, isControlle
         ${isRunning && in_sync < replicas && html`<${Badge} tone="warn">behind<//>`}
       </div>
       <dl>${facts.map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>
+      ${outage && html`<small class="warn"><${Time} at=${outage.time} />: ${outage.message}.</small>`}
       ${isRunning && silence && html`<small class="warn">No load data: ${silence}</small>`}
       ${busiest && html`<small class="clamp">Busiest client: <a href=${href(["brokers"], { tab: "clients" })}>${clientName(busiest)}</a></small>`}
     </section>`;
@@ -60,8 +80,8 @@ function Tolerance({ tolerance: { writes, records, weaknesses } }) {
     </section>`;
 }
 
-// `result` is that of /v1/cluster/state, and `load` that of `useBrokerLoad`.
-export function Cluster({ result, load: { loadOf, silent } }) {
+// `result` is that of /v1/cluster/state, `load` that of `useBrokerLoad`, and `outages` that of `outagesIn`.
+export function Cluster({ result, load: { loadOf, silent }, outages }) {
   return html`
     <${Loaded} of=${result}>${({ current, controller, brokers, partitions, under_replicated, offline, degraded_topics, tolerance }) => {
       const running = brokers.filter((broker) => broker.state === "running").length;
@@ -79,7 +99,7 @@ export function Cluster({ result, load: { loadOf, silent } }) {
         <div class="brokers">
           ${brokers.map((broker) => html`
             <${Broker} key=${broker.id} broker=${broker} isController=${broker.id === controller} isCurrent=${current && !result.error}
-              load=${loadOf(broker.id)} silence=${silent[broker.id]} />`)}
+              load=${loadOf(broker.id)} silence=${silent[broker.id]} outage=${outages.find((event) => event.broker === broker.id)} />`)}
         </div>
         ${links.length > 0 && html`<p class="quiet">Affected topics: ${links}</p>`}`;
     }}<//>`;
@@ -96,8 +116,11 @@ function Event({ event: { time, kind, message } }) {
     </li>`;
 }
 
-export const Events = ({ topic, limit }) => html`
-  <${Loaded} of=${useData("/v1/cluster/events", { topic, limit }, { isLive: true })}>${({ events }) => events.length
-    ? html`<ol class="events" aria-label="Events">${events.map((event) => html`<${Event} event=${event} />`)}</ol>`
+// `result` is that of `useEvents`.
+export const EventList = ({ result, limit }) => html`
+  <${Loaded} of=${result}>${({ events }) => events.length
+    ? html`<ol class="events" aria-label="Events">${headlines(events, limit).map((event) => html`<${Event} event=${event} />`)}</ol>`
     : html`<p class="quiet">There are no events.</p>`}
   <//>`;
+
+export const Events = ({ topic, limit }) => html`<${EventList} result=${useEvents({ topic, limit: EVENTS_MAX })} limit=${limit} />`;

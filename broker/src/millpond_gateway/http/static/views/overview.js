@@ -1,6 +1,6 @@
 // The cluster, what needs attention, the last hour in charts, and the apps, queues and groups.
 import { atLeast, Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, rowsOf, Table, useData, useQuery } from "../frame/index.js";
-import { Cluster, Events, useBrokerLoad } from "./cluster.js";
+import { Cluster, EventList, EVENTS_MAX, outagesIn, useBrokerLoad, useEvents } from "./cluster.js";
 import { lagOf } from "./groups.js";
 import { History } from "./history.js";
 import { deadIn } from "./queues.js";
@@ -122,13 +122,14 @@ function Health() {
   const result = useData("/v1/cluster/state", {}, { isLive: true });
   const state = result.data;
   const load = useBrokerLoad();
+  const events = useEvents({ limit: EVENTS_MAX });
   const isOverloaded = state?.brokers.some((broker) => load.loadOf(broker.id)?.overloaded);
   // The findings start over when this changes, so that they do not contradict the live state.
   const health = state && [state.current, state.offline > 0, state.under_replicated > 0, ...state.brokers.map((broker) => broker.state)].join();
   return html`
-    <${Cluster} result=${result} load=${load} />
+    <${Cluster} result=${result} load=${load} outages=${outagesIn(events.data?.events ?? [])} />
     <div class=${showsAll ? "stack" : "columns latest"}>
-      <${Card} title="Latest events" actions=${html`<a href=${href(["brokers"], { tab: "events" })}>More events</a>`}><${Events} limit=${FIRST_ROWS} /><//>
+      <${Card} title="Latest events" actions=${html`<a href=${href(["brokers"], { tab: "events" })}>More events</a>`}><${EventList} result=${events} limit=${FIRST_ROWS} /><//>
       <${Card} title="Needs attention">
         ${showsAll
           ? html`<${PagedList} name="problems" path="/v1/attention" query=${{ fold: true }} items="items" columns=${ATTENTION} rowKey=${keyOf} empty=${isOverloaded ? "A broker is overloaded." : "Nothing needs attention."} />`
