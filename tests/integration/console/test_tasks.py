@@ -228,7 +228,9 @@ def test_a_job_with_steps_gets_a_signal_and_is_retried_from_a_step(console, clus
             expect(page.locator("main")).to_contain_text("It waits for the signal 'approved', for up to")
             expect(elements_from_markup(page)).to_have_count(0)
             console.check("job-with-steps")
-            button(rows(page, "approved"), "Send signal").click()
+            head = page.locator(".page-head")
+            expect(head.get_by_role("button")).to_have_text(["Send signal", "Cancel job"])
+            button(head if state == "done" else rows(page, "approved"), "Send signal").click()
             dialog(page).get_by_label("Value").fill(value)
             button(dialog(page), "Send").click()
             until(state, job)
@@ -277,3 +279,31 @@ def test_the_topics_of_an_app_are_not_main_topics(console, shop):
     page.get_by_label("Topic type").select_option("true")
     for name in ("state", "queue-default"):
         expect(link(page, f"tasks.{shop.name}.{name}")).to_be_visible()
+
+
+def test_jobs_that_await_a_retry_are_retried_now_singly_or_by_queue(console, cluster, name):
+    app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
+    is_fixed = threading.Event()
+
+    @app.task(retries=[3600])
+    def notify() -> None:
+        if not is_fixed.is_set():
+            raise ConnectionError
+
+    with closing(app), working(app):
+        first, second, third = jobs = [
+            notify.using(priority=it).enqueue() for it in ("high", "normal", "low")
+        ]
+        block_until(lambda: all(job.info().waits_for == "retry" for job in jobs))
+        is_fixed.set()
+        page = console.open(f"/tasks/{name}/{first.id}")
+        expect(page.locator(".page-head").get_by_role("button").first).to_have_text("Retry now")
+        button(page, "Retry now").click()
+        until("done", first)
+        page.goto(f"/#/tasks/{name}?tab=jobs&state=retrying")
+        button(rows(page, second.id), "Retry now").click()
+        until("done", second)
+        assert third.info().state == "retrying"
+        tab(page, "Queues").click()
+        button(rows(page, "working"), "Retry now").click()
+        until("done", third)

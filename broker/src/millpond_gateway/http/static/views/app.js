@@ -7,6 +7,7 @@ import { Failures } from "./failures.js";
 import { History } from "./history.js";
 import { Jobs, useMayChange } from "./jobs.js";
 import { isAtDepth, Pause, queueColumns } from "./queues.js";
+import { RetryNow } from "./reruns.js";
 import { countWorkers, Workers } from "./workers.js";
 
 async function load(app, signal) {
@@ -19,10 +20,11 @@ async function load(app, signal) {
 
 function AppQueues({ app, queues }) {
   const may = useRights();
+  const buttons = (row) => html`<span class="actions"><${RetryNow} queue=${row} noun="job" small /><${Pause} queue=${row} small /></span>`;
   const columns = [
     { label: "Queue", wide: true, cell: (row) => html`<a href=${href(["tasks", app], { tab: "jobs", queue: row.name.split(" ")[0] })}>${row.name}</a>` },
     ...queueColumns(),
-    queues.some((row) => may("administer", "group", row.group)) && { label: "", cell: (row) => html`<${Pause} queue=${row} small />` },
+    queues.some((row) => may("administer", "group", row.group)) && { label: "", cell: buttons },
   ].filter(Boolean);
   return html`<${List} name="queues" rows=${queues} columns=${columns} rowKey=${(row) => row.topic} text=${(row) => row.name} empty="The app has no queues yet." />`;
 }

@@ -1,12 +1,12 @@
 // One job: why it waits or has failed, its output, its run, its arguments and result, its time line, and its trace.
 import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Table, Time, url, useData, useState, Value } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
-import { capitalized, JobActions, progressOf, useMayChange } from "./jobs.js";
+import { capitalized, JobActions, progressOf, RetryJobNow, useMayChange } from "./jobs.js";
 import { Output } from "./output.js";
 import { barsOfJob } from "./run-bars.js";
 import { lengthOf, Run } from "./run.js";
 import { State, stateOf } from "./states.js";
-import { SendMessage, Steps } from "./steps.js";
+import { SendToJob, Steps } from "./steps.js";
 import { Trace } from "./trace.js";
 
 const EVENTS_MAX = 400; // a job can have thousands of steps
@@ -134,7 +134,8 @@ export function Job({ app, id }) {
   const actions = job && html`
     ${job.state === "failed" && job.failure && html`<${Bulk} path=${url`/v1/apps/${app}`} filter=${{ state: "failed", failure: job.failure }}
       action="retry" noun="job" label="Retry all similar" allowed=${mayChange(job.queue)} primary />`}
-    <${SendMessage} app=${app} job=${job} />
+    <${RetryJobNow} app=${app} job=${job} primary />
+    <${SendToJob} app=${app} job=${job} />
     <${JobActions} app=${app} job=${job} />`;
   return html`<${Page} title=${job?.task ?? id} trail=${[["Tasks", href(["tasks"])], [app, href(["tasks", app])]]}
     badges=${job && html`<${State} state=${stateOf(job)} />`} actions=${actions}>

@@ -3,6 +3,7 @@ import {
   Action, api, Choice, count, Dialog, Field, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
+import { retryNow } from "./reruns.js";
 import { State, stateOf } from "./states.js";
 
 // What can be done with a job in each state.
@@ -42,6 +43,17 @@ function Cancel({ app, job, close }) {
     <div class="question"><p class="reason">${job.task} ${job.id}</p><p>A pending job will not start. A running job will be asked to stop.</p></div>
     <${Field} type="checkbox" name="force" label="Force" hint="Ends the job without undoing its steps. This needs no worker." />
   <//>`;
+}
+
+// Renders only for a job that waits out the delay after a failed attempt.
+export function RetryJobNow({ app, job, ...button }) {
+  const allowed = useMayChange(app)(job.queue) && job.state === "retrying" && job.errors.length > 0 && job.due_at !== null;
+  async function run() {
+    const message = await api("GET", url`/v1/apps/${app}/jobs/${job.id}/message`);
+    const isRetried = message.id !== null && (await retryNow(message)).count > 0; // without an ID, it would retry the whole queue
+    if (!isRetried) throw new Error("The job is not waiting for a retry delay.");
+  }
+  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${run} done="Retrying the job." />`;
 }
 
 export function JobActions({ app, job, small }) {
@@ -88,6 +100,7 @@ export function Jobs({ app, tasks, queues }) {
   const { task, queue, failure, field, "jobs.q": text } = query;
   const [path, chosen] = [url`/v1/apps/${app}`, { state, waiting, task, queue, failure, field }];
   const which = [task && `for task ${task}`, queue && `in queue ${queue}`, failure && "with this failure", field && `with argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
+  const buttons = (job) => html`<span class="actions"><${RetryJobNow} app=${app} job=${job} small /><${JobActions} app=${app} job=${job} small /></span>`;
   const columns = [
     { label: "Job", cell: (job) => html`<div class="cause"><a class="short" href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
     { label: "State", cell: (job) => html`<${State} state=${stateOf(job)} />` },
@@ -95,7 +108,7 @@ export function Jobs({ app, tasks, queues }) {
     { label: "Outcome", wide: true, cell: outcomeOf },
     { label: "Attempts", number: true, cell: (job) => count(job.attempts) },
     { label: "Time", cell: (job) => html`<${Time} at=${job.finished_at ?? job.due_at ?? job.enqueued_at} />` },
-    allowed && state !== "done" && { label: "", cell: (job) => html`<${JobActions} app=${app} job=${job} small />` },
+    allowed && state !== "done" && { label: "", cell: buttons },
   ].filter(Boolean);
   const options = (all, names, wanted) => [["", all], ...[...new Set([...names, wanted].filter(Boolean))].map((name) => [name, name])];
   const tools = html`

@@ -19,10 +19,19 @@ function Replay({ topic, group, close }) {
   <//>`;
 }
 
-export function Reruns({ queue: { topic, group, waiting } }) {
+// Ends the retry delay of a queue's failed messages, or of the one with this `id`.
+export const retryNow = ({ topic, group, id }) => api("POST", url`/v1/queues/${topic}/retry-now`, { query: { group, id } });
+
+export function RetryNow({ queue: { topic, group, waiting }, noun = "message", ...button }) {
+  const allowed = useRights()("administer", "group", group) && waiting > 0;
+  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${() => retryNow({ topic, group })}
+    done=${({ count }) => `Retrying ${plural(count, noun)}.`} />`;
+}
+
+export function Reruns({ queue }) {
+  const { topic, group } = queue;
   const allowed = useRights()("administer", "group", group);
-  const retry = () => api("POST", url`/v1/queues/${topic}/retry-now`, { query: { group } });
   return html`
-    <${Action} label="Retry now" primary allowed=${allowed && waiting > 0} run=${retry} done=${({ count }) => `Retrying ${plural(count, "message")}.`} />
+    <${RetryNow} queue=${queue} primary />
     <${Action} label="Replay" allowed=${allowed} dialog=${(close) => html`<${Replay} topic=${topic} group=${group} close=${close} />`} />`;
 }

@@ -41,13 +41,18 @@ function Message({ path, channel, close }) {
   <//>`;
 }
 
-// The button for any channel of an unfinished job. It proposes one on which the job waits, or else its latest.
-export function SendMessage({ app, job }) {
+// The buttons that send a signal or a message to an unfinished job. A message can go to any channel, and the dialog
+// proposes one on which the job waits, or else its latest. It is not offered if all that the job has asked for is a signal.
+export function SendToJob({ app, job }) {
   const allowed = useMayChange(app)(job.queue) && !job.finished_at;
+  const path = url`/v1/apps/${app}/jobs/${job.id}`;
+  const signal = job.steps.find((step) => step.kind === "signal" && isWaiting(job, step));
   const receiving = job.steps.filter((step) => step.channel);
   const channel = (receiving.find((step) => isWaiting(job, step)) ?? receiving.at(-1))?.channel;
-  return html`<${Action} label="Send message" allowed=${allowed}
-    dialog=${(close) => html`<${Message} path=${url`/v1/apps/${app}/jobs/${job.id}`} channel=${channel} close=${close} />`} />`;
+  return html`
+    <${Action} label="Send signal" primary allowed=${allowed && signal} dialog=${(close) => html`<${Signal} path=${path} step=${signal} close=${close} />`} />
+    <${Action} label="Send message" allowed=${allowed && (channel || !signal)}
+      dialog=${(close) => html`<${Message} path=${path} channel=${channel} close=${close} />`} />`;
 }
 
 function Actions({ path, job, step }) {
