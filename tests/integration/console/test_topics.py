@@ -224,3 +224,33 @@ def test_the_traffic_tab_has_its_charts(console, gateway):
     topic = gateway.topic()
     gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "x"}])
     expect(console.open(f"/topics/{topic}?tab=traffic").locator("main")).to_contain_text("Write latency")
+
+
+def test_values_are_found_as_people_write_them_and_shown_without_escapes(console, gateway):
+    topic = gateway.topic()
+    stored = r'{"customer": {"name": "M\u00fcller \ud83d\ude9a"}, "total": 19.90, "path": "C:\\u00fc\u0022"}'
+    shown = r'{"customer": {"name": "Müller 🚚"}, "total": 19.90, "path": "C:\\u00fc\""}'
+    no_json = r"C:\u00fc"
+    sent = [
+        {"value": stored, "headers": {"source": "web-café"}},
+        {"value": no_json, "headers": {"source": "web"}},
+    ]
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", sent)
+    page = console.open(f"/topics/{topic}")
+    values = rows_of(page).locator("td.wide")
+    for label, wanted in (
+        ("Header", "source: web-café"),
+        ("Contains", "source: web-café"),
+        ("JSON field", 'customer.name="Müller 🚚"'),
+        ("JSON field", "total=19.9"),
+    ):
+        expect(values).to_have_text([no_json, shown])
+        page.get_by_label(label, exact=True).fill(wanted)
+        page.keyboard.press("Enter")
+        expect(values).to_have_text([shown])
+        page.go_back()
+    expect(values).to_have_count(2)
+    with page.expect_download() as started:
+        page.get_by_role("button", name="Download CSV").click()
+    lines = started.value.path().read_text(encoding="utf-8-sig").splitlines()
+    assert [row["value"] for row in csv.DictReader(lines)] == [no_json, shown]

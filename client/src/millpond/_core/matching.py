@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any, Final
 from unicodedata import category, normalize
 
@@ -28,6 +29,13 @@ JOINED_MAX: Final = 4
 """The most characters that normalising joins into one."""
 
 _ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])++')
+_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
+
+
+class _Number(str):
+    """A JSON number as it was written, so that no digit is lost."""
+
+    __slots__ = ()
 
 
 def _folded(text: str) -> str:
@@ -70,23 +78,42 @@ def has_text(text: str, *parts: bytes | str | None) -> bool:
 
 
 def has_field(field: str, value: bytes | None) -> bool:
-    """Whether a value is JSON with the field `PATH`, or `PATH=VALUE`. A path such as `order.items.sku` looks
-    into each item of a list. The whole value has to match, in any case. JSON with more than
-    1,000,000 keys and values is not parsed, and has no fields.
+    """Whether a value is JSON with the field `PATH`, `PATH=VALUE` or `PATH: VALUE`. A path such as
+    `order.items.sku` looks into each item of a list. The whole value has to match, in any case. A string may
+    be in double quotes, and numbers are compared by value. JSON with more than 1,000,000 keys and values is
+    not parsed, and has no fields.
     """
     if not field:
         return True
-    path, has_value, wanted = (part.strip() for part in field.partition("="))
-    wanted = _folded(wanted)
     value = value or b""
     with suppress(ValueError, RecursionError):  # it is no JSON, or too much
         whole = value.decode(json.detect_encoding(value), "surrogatepass")
         check_size(whole)
-        found = _at(json.loads(whole, parse_int=str, parse_float=str), path)
-        texts = (each if isinstance(each, str) else json.dumps(each) for each in found)
-        short_enough = (text for text in texts if len(text) <= JOINED_MAX * len(wanted))
-        return wanted in map(_folded, short_enough) if has_value else bool(found)
+        root = json.loads(whole, parse_int=_Number, parse_float=_Number)
+        for separator in ("=", ": "):
+            path, has_value, wanted = field.partition(separator)
+            found = _at(root, path.strip())
+            if found and (not has_value or _has_value(found, wanted.strip())):
+                return True
     return False
+
+
+def _has_value(found: list[Any], wanted: str) -> bool:
+    """Whether one of these JSON values is what a person means by `wanted`."""
+    if _has_whole_text((each if isinstance(each, str) else json.dumps(each) for each in found), wanted):
+        return True
+    with suppress(ValueError, ArithmeticError):  # it is no JSON string, or an exponent is out of range
+        if wanted.startswith('"'):
+            return _has_whole_text((each for each in found if type(each) is str), json.loads(wanted))
+        if _NUMBER.fullmatch(wanted):
+            return Decimal(wanted) in (Decimal(each) for each in found if isinstance(each, _Number))
+    return False
+
+
+def _has_whole_text(texts: Iterator[str], wanted: str) -> bool:
+    wanted = _folded(wanted)
+    short_enough = (text for text in texts if len(text) <= JOINED_MAX * len(wanted))
+    return wanted in map(_folded, short_enough)
 
 
 def _at(root: Any, whole_path: str) -> list[Any]:

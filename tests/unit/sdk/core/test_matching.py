@@ -35,6 +35,27 @@ def test_a_field_has_to_match_as_a_whole(field, is_found):
     assert has_field(field, ORDER.encode()) is is_found
 
 
+@pytest.mark.parametrize(
+    ("field", "is_found"),
+    [
+        *((it, True) for it in ('name="müller"', r'name="M\u00fcller"', "name: Müller", 'name: "Müller"')),
+        *((it, True) for it in ("total=19.9", "total=19.90", "total=1.99e1", "id=9007199254740993.0")),
+        *((it, True) for it in ('said="hi"', "dc:title", "dc:title=a: b", "dc:title: a: b", "version=1.10")),
+        *((it, False) for it in ("version=1.1", 'total="19.90"', "total=19", "id=9007199254740992")),
+        *(
+            (it, False)
+            for it in ('name="Müller', "name: Maier", "total=1e99999999999999999999", "total=019.9")
+        ),
+    ],
+)
+def test_a_field_is_found_by_its_value_however_that_is_written(field, is_found):
+    value = (
+        rb'{"name": "M\u00fcller", "total": 19.90, "id": 9007199254740993, "version": "1.10",'
+        rb' "said": "\"hi\"", "dc:title": "a: b"}'
+    )
+    assert has_field(field, value) is is_found
+
+
 @pytest.mark.parametrize("value", [None, b"", b"\xff\xfe\xfd", b"a=1", b"7", b"[" * 100_000])
 def test_what_is_no_json_object_has_no_field(value):
     assert not has_field("a", value)

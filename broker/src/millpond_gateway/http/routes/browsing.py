@@ -44,7 +44,7 @@ class Browse(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     offset: Offset | None = None
     partition: Partition | None = None
     key: Annotated[str | None, msgspec.Meta(description="The whole key.")] = None
-    header: Annotated[str | None, msgspec.Meta(description="NAME, or NAME=VALUE.")] = None
+    header: Annotated[str | None, msgspec.Meta(description="NAME, NAME=VALUE or NAME: VALUE.")] = None
     text: Annotated[Needle, msgspec.Meta(description="In key, headers or value, in any case.")] = ""
     field: JsonField = ""
     limit: Rows = 50
@@ -146,16 +146,21 @@ async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int])
     return _Place(ends, spans, total=_count(spans))
 
 
+def _is_header(wanted: str, name: str, value: bytes) -> bool:
+    """Whether a header is the one that `wanted` names, with or without its value."""
+    spellings = (name.encode() + separator + value for separator in (b"=", b":", b": "))
+    return wanted == name or (wanted.startswith(name) and wanted.encode() in spellings)
+
+
 def _matches(wanted: Browse, record: AnyRecord, decoded: bytes | None) -> bool:
     if wanted.key is not None and record.key != wanted.key.encode():
         return False
     headers = record.headers.multi_items()
-    if wanted.header is not None:
-        name, has_value, value = wanted.header.partition("=")
-        if not any(its[0] == name and (not has_value or its[1] == value.encode()) for its in headers):
-            return False
+    if wanted.header is not None and not any(_is_header(wanted.header, *each) for each in headers):
+        return False
+    header_lines = (b"%s: %s" % (name.encode(), value) for name, value in headers)
     return has_field(wanted.field, decoded or record.value) and has_text(
-        wanted.text, record.key, decoded or record.value, *(it for pair in headers for it in pair)
+        wanted.text, record.key, decoded or record.value, *header_lines
     )
 
 

@@ -3,6 +3,7 @@ import { steps } from "./api.js";
 import { plural } from "./format.js";
 import { html, useEffect, useRef, useState } from "./libraries.js";
 import { toast } from "./toasts.js";
+import { textOf } from "./values.js";
 
 const ROWS_MAX = 10_000; // the file is put together in the browser's memory
 const CHARACTERS_MAX = 100_000_000;
@@ -20,7 +21,7 @@ function cellOf(value, isNumber) {
   if (value === null || value === undefined) return "";
   if (value instanceof Date) return value.toJSON() ?? "";
   if (isNumber) return String(value);
-  const text = (typeof value === "string" ? value : JSON.stringify(value)).replace(FORMULA, "$1'");
+  const text = textOf(value).replace(FORMULA, "$1'");
   return `"${isRewritten(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
 }
 

@@ -8,6 +8,7 @@ const PREVIEW_CHARACTERS = 300;
 const TEXT_CHARACTERS = 20_000; // more is shown on request, since a megabyte takes the browser long to lay out
 const ENTRIES = 100;
 const OPEN_DEPTH = 2;
+const ESCAPES = /(?:\\u[0-9a-f]{4})+|\\./gi;
 
 const isBranch = (value) => value !== null && typeof value === "object" && !isExactNumber(value);
 const isBinary = (value) => isBranch(value) && typeof value.base64 === "string" && Object.keys(value).length === 1;
@@ -22,11 +23,23 @@ function branchIn(text) {
   }
 }
 
+// A value on one line. JSON that is stored as text gets its letters back, such as ü for \u00fc, and is otherwise unchanged.
+export function textOf(value) {
+  if (typeof value !== "string") return JSON.stringify(value);
+  if (!value.includes("\\u")) return value;
+  try {
+    JSON.parse(value);
+  } catch {
+    return value;
+  }
+  return value.replace(ESCAPES, (escapes) => (escapes[1] === "u" ? JSON.stringify(JSON.parse(`"${escapes}"`)).slice(1, -1) : escapes));
+}
+
 export function Preview({ value }) {
   if (value === null || value === undefined) return html`<span class="quiet">none</span>`;
   if (value === "") return html`<span class="quiet">empty</span>`;
   if (isBinary(value)) return html`<span class="quiet">${sizeOf(value)} of binary data</span>`;
-  const text = typeof value === "string" ? value : JSON.stringify(value);
+  const text = textOf(value);
   return html`<code class="preview">${text.slice(0, PREVIEW_CHARACTERS)}${text.length > PREVIEW_CHARACTERS && "…"}</code>`;
 }
 
