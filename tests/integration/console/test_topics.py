@@ -167,7 +167,12 @@ def test_avro_is_shown_decoded(console, gateway, name):
     gateway.ok("POST", "/v1/topics", {"name": name, "partitions": 1, "config": {"schema": "required"}})
     gateway.ok("POST", f"/schemas/subjects/{name}-value/versions", {"schema": json.dumps(schema)})
     gateway.ok("POST", f"/v1/topics/{name}/messages", {"value": {"city": "Oslo"}})
-    expect(rows_of(console.open(f"/topics/{name}"))).to_contain_text('{"city":"Oslo"}')
+    page = console.open(f"/topics/{name}")
+    expect(rows_of(page)).to_contain_text('{"city":"Oslo"}')
+    page.get_by_role("button", name="Send a message").click()
+    page.get_by_role("dialog").get_by_label("Value").fill('{"city": "Tromsø"}')
+    page.get_by_role("button", name="Send", exact=True).click()
+    expect(rows_of(page).first).to_contain_text('{"city":"Tromsø"}')
 
 
 def test_a_reader_sees_no_button_that_changes_anything(console, gateway):
@@ -254,3 +259,20 @@ def test_values_are_found_as_people_write_them_and_shown_without_escapes(console
         page.get_by_role("button", name="Download CSV").click()
     lines = started.value.path().read_text(encoding="utf-8-sig").splitlines()
     assert [row["value"] for row in csv.DictReader(lines)] == [no_json, shown]
+
+
+def test_json_is_stored_as_it_was_typed(console, gateway, client):
+    topic = gateway.topic()
+    typed = ['"1042"', "null", '{"base64": "AA=="}', '{"b": 1.0,\n "2": "Müller \\u00fc"}']
+    page = console.open(f"/topics/{topic}")
+    dialog = page.get_by_role("dialog")
+    for text in typed:
+        page.get_by_role("button", name="Send a message").click()
+        dialog.get_by_label("Format").select_option("json")
+        dialog.get_by_label("Value").fill(text)
+        dialog.get_by_role("button", name="Send").click()
+        expect(dialog).to_have_count(0)
+    expect(rows_of(page).locator("td.wide")).to_contain_text(["null or tombstone", '"1042"'])
+    with client.consumer(topic, start="beginning", stop="end") as consumer:
+        stored = [(record.value, record.headers["content-type"]) for record in consumer]
+    assert stored == [(text.encode(), b"application/json") for text in typed]

@@ -15,10 +15,11 @@ export class ApiError extends Error {
 export const hasCredential = () => sessionStorage.getItem(AUTHORIZATION) !== null;
 export const forgetCredential = () => sessionStorage.removeItem(AUTHORIZATION);
 
+export const base64Of = (text) => btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
+
 // The gateway takes a token as the password of any name.
 export function keepCredential(name, secret) {
-  const utf8 = new TextEncoder().encode(name ? `${name}:${secret}` : `token:${secret.trim()}`);
-  sessionStorage.setItem(AUTHORIZATION, `Basic ${btoa(String.fromCharCode(...utf8))}`);
+  sessionStorage.setItem(AUTHORIZATION, `Basic ${base64Of(name ? `${name}:${secret}` : `token:${secret.trim()}`)}`);
 }
 
 // Leaves out null, undefined and "", and repeats the name for each item of an array.

@@ -9,14 +9,23 @@ const LIVE_PAUSE_MS = 300; // between two polls, so that a busy topic does not k
 const LIVE_WAIT_SECONDS = 20;
 
 const keyOf = ({ partition, offset }) => `${partition}:${offset}`;
-const shownValue = (message) => ("decoded" in message ? message.decoded : message.value);
+const isJson = ({ headers }) => headers["content-type"] === "application/json";
+
+// A JSON string keeps its quotes, so that "7" differs from 7.
+function shownValue(message) {
+  if ("decoded" in message) return message.decoded;
+  return isJson(message) && typeof message.value === "string" ? JSON.stringify(message.value) : message.value;
+}
+
+// The gateway returns null for both a tombstone and JSON's null.
+const Null = ({ message }) => html`<${Badge}>${isJson(message) ? "null or tombstone" : "tombstone"}<//>`;
 
 const COLUMNS = [
   { label: "Time", cell: ({ timestamp }) => html`<${Time} at=${timestamp} exact />` },
   { label: "Partition", number: true, cell: ({ partition }) => partition },
   { label: "Offset", number: true, cell: ({ offset }) => offset },
   { label: "Key", cell: ({ key }) => html`<div class="key"><${Preview} value=${key} /></div>` },
-  { label: "Value", wide: true, cell: (message) => (message.value === null ? html`<${Badge}>tombstone<//>` : html`<${Preview} value=${shownValue(message)} />`) },
+  { label: "Value", wide: true, cell: (message) => (message.value === null ? html`<${Null} message=${message} />` : html`<${Preview} value=${shownValue(message)} />`) },
 ];
 
 // The columns of a download. `of` finds the message in a row.

@@ -1,12 +1,14 @@
 // The dialog that writes one message to a topic.
-import { api, Dialog, Field, html, parseExactly, url, useMemo } from "../frame/index.js";
+import { api, base64Of, Dialog, Field, html, url, useMemo } from "../frame/index.js";
 
+// JSON is sent as bytes. As a message's `value`, a string would lose its quotes, and null would be a tombstone.
 function jsonOf(text) {
   try {
-    return parseExactly(text);
+    JSON.parse(text);
   } catch (error) {
     throw new Error(`The value is not valid JSON: ${error.message}`);
   }
+  return { base64: base64Of(text) };
 }
 
 function valueOf(format, text) {
@@ -30,7 +32,8 @@ function headersOf(text) {
 export function Send({ topic, close }) {
   const keys = useMemo(() => new Map(), []); // by message, so one that is sent again after a lost answer is written once
   async function submit({ key, partition, format, value, headers }) {
-    const message = { key: key || null, value: valueOf(format, value), headers: headersOf(headers), partition: partition ? Number(partition) : null };
+    const allHeaders = { ...(format === "json" && { "content-type": "application/json" }), ...headersOf(headers) };
+    const message = { key: key || null, value: valueOf(format, value), headers: allHeaders, partition: partition ? Number(partition) : null };
     const text = JSON.stringify(message);
     if (!keys.has(text)) keys.set(text, crypto.getRandomValues(new Uint32Array(4)).join("-"));
     const options = { body: [message], headers: { "Idempotency-Key": keys.get(text) } };
