@@ -142,3 +142,21 @@ def test_every_view_says_that_a_cluster_is_a_standby_until_it_is_promoted(consol
         cli.run("mirror", "promote")
         expect(role).to_have_count(0)
         page.close()
+
+
+def test_the_brokers_table_shows_all_its_columns_at_1280_pixels(console, gateway):
+    response = gateway.ok("GET", "/v1/brokers")
+    large = {"leaders": 1334, "replicas": 4000, "size_bytes": 999 << 30, "disk_free_bytes": 1001 << 30}
+    response["brokers"][0] |= {
+        "address": "millpond-0.millpond:7070",
+        "state": "unreachable",
+        "leaving": True,
+        **large,
+    }
+    page = console.open("/topics")
+    page.route("**/v1/brokers?*", lambda route: route.fulfill(json=response))
+    page.goto("/#/brokers")
+    expect(page.get_by_role("cell", name="4,000")).to_be_visible()
+    console.check("brokers-wide")
+    clipped = "all => all.filter(it => it.scrollWidth > it.clientWidth).map(it => it.textContent)"
+    assert page.locator(".table, td > div").evaluate_all(clipped) == []

@@ -13,15 +13,15 @@ const COLUMNS = [
     label: "State",
     sort: (broker) => broker.state,
     cell: (broker) => html`
-      <div class="actions">
+      <div class="wrapped">
         <${BrokerState} state=${broker.state} />
         ${broker.controller ? html`<${Badge} tone="info">controller<//>` : broker.voter && html`<${Badge}>voter<//>`}
         ${broker.load?.overloaded && html`<${Badge} tone="warn">overloaded<//>`}
         ${broker.leaving && html`<${Badge} tone="warn">leaving<//>`}
       </div>`,
   },
-  { label: "Address", wide: true, cell: (broker) => html`<code>${broker.address}</code> <span class="quiet">${broker.rack}</span>` },
-  { label: "Version", cell: (broker) => broker.version },
+  { label: "Address", wide: true, cell: (broker) => html`<span class="whole"><code>${broker.address}</code> <span class="quiet">${broker.rack}</span></span>` },
+  { label: "Version", cell: (broker) => html`<div class="wrapped">${broker.version}</div>` },
   { label: "CPU", number: true, cell: ({ load }) => cpuOf(load), sort: ({ load }) => load?.cpu },
   { label: "Loop lag", number: true, cell: ({ load }) => loopLagOf(load), sort: ({ load }) => load?.loop_lag_seconds },
   numbers("Leads", "leaders", count),
