@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import logging
 import os
 import signal
 import socket
@@ -33,9 +32,6 @@ from millpond_gateway.shared.credential import ANONYMOUS
 from millpond_gateway.shared.listener import BACKLOG
 from millpond_gateway.shared.pool import PROVEN_MAX
 
-CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")
-"""The environment variables that give the gateway rights of its own. Command-line options set them too."""
-_log: Final = logging.getLogger("millpond")
 RACK: Final = "MILLPOND_RACK"
 """The environment variable with the rack that a Kafka gateway advertises."""
 GARBAGE_OBJECTS: Final = 50_000
@@ -66,7 +62,7 @@ class Mqtt:
     refused_filters: Collection[str] = ()
     creates_queues: bool = True
     credentials_max: int = PROVEN_MAX
-    allows_anonymous: bool = True
+    allows_anonymous: bool | None = None
     is_on_demand: bool = False
 
 
@@ -120,12 +116,8 @@ async def run(
             if address is None:
                 continue
             listener = stack.enter_context(_listen(address, f"--{protocol}"))
-            callers = Callers(
-                checks_host=_is_local(listener) or checks_host,
-                names=names,
-                origins=origins,
-                has_rights=_has_own_credential(),
-            )
+            is_local = ip_address(listener.getsockname()[0]).is_loopback
+            callers = Callers(checks_host=is_local or checks_host, names=names, origins=origins)
             gateways = await stack.enter_async_context(
                 Gateways(lambda its: Gateway(Cluster(bootstrap, delivery_s, its), reads_max), credentials_max)
             )
@@ -166,16 +158,12 @@ async def _open_mqtt_service(
     from millpond_gateway.mqtt.app import MqttGateway  # noqa: PLC0415 - needs an extra of its own
 
     listener = _listen(mqtt.address, "--mqtt")
-    if mqtt.allows_anonymous:
-        # Called only for its warning.
-        _is_local(listener)
     options = Options(
         keep_alive_s_max=mqtt.keep_alive_s_max,
         refused_filters=mqtt.refused_filters,
         creates_queues=mqtt.creates_queues,
         credentials_max=mqtt.credentials_max,
         allows_anonymous=mqtt.allows_anonymous,
-        has_own_credential=_has_own_credential(),
         is_on_demand=mqtt.is_on_demand,
     )
     gateway = MqttGateway(
@@ -192,8 +180,6 @@ async def _open_kafka_service(
     from millpond_gateway.kafka.gateway import Options  # noqa: PLC0415 - needs an extra of its own
 
     listener = _listen(kafka.address, "--kafka")
-    # Called only for its warning.
-    _is_local(listener)
     is_anywhere = ip_address(listener.getsockname()[0]).is_unspecified
     if kafka.advertised is not None:
         address = _parse_host_and_port(kafka.advertised, "--kafka-advertise")
@@ -207,7 +193,6 @@ async def _open_kafka_service(
         delivery_s=delivery_s,
         rack=os.environ.get(RACK, ""),
         is_on_demand=kafka.is_on_demand,
-        has_own_credential=_has_own_credential(),
     )
     gateway = KafkaGateway(
         bootstrap,
@@ -254,25 +239,12 @@ def _install_stop_handlers(services: Sequence[_Service], *, stops_with_stdin: bo
         loop.add_signal_handler(number, stop)
 
 
-def _has_own_credential() -> bool:
-    """Whether the gateway has a credential of its own, whose rights anonymous callers get."""
-    return any(map(os.environ.get, CREDENTIALS))
-
-
 def _address_of(listener: socket.socket, given: str) -> str:
     """Return the bound address as HOST:PORT. A wildcard host is shown as the user has `given` it."""
     host, port = listener.getsockname()[:2]
     if ip_address(host).is_unspecified:
         return f"{given.rpartition(':')[0]}:{port}"
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _is_local(listener: socket.socket) -> bool:
-    """Whether only this machine can reach the port. Warns if remote callers get the gateway's rights."""
-    is_local = ip_address(listener.getsockname()[0]).is_loopback
-    if not is_local and _has_own_credential():
-        _log.warning("callers without a token have the rights of this gateway's own credential")
-    return is_local
 
 
 def _parse_host_and_port(address: str, option: str) -> tuple[str, int]:

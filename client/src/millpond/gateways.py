@@ -25,7 +25,7 @@ from millpond._jobs.status import JobInfo, View
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
-from millpond._transport.authorization import SharedToken
+from millpond._transport.authorization import NoToken, SharedToken
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
 from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
 from millpond._transport.gateways.consumer import set_offsets as _set_offsets
@@ -108,6 +108,7 @@ __all__ = [
     "GroupOffset",
     "Headers",
     "Login",
+    "NoToken",
     "OffsetAnswer",
     "PartitionView",
     "Provider",

@@ -40,7 +40,7 @@ def address(secured: LocalCluster, admin, tmp_path_factory) -> Iterator[str]:
         admin.add_rule("gateway", "administer", resource)
     file = tmp_path_factory.mktemp("mqtt") / "token"
     file.write_text(admin.create_token("gateway"))
-    options = ("--mqtt", "127.0.0.1:0", "--token-file", str(file), "--no-mqtt-anonymous")
+    options = ("--mqtt", "127.0.0.1:0", "--token-file", str(file))
     with running(secured.bootstrap, *options) as gateway:
         yield gateway.ready["mqtt"]
 

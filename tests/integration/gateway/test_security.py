@@ -1,4 +1,4 @@
-"""Callers who show a token have its rights, through a gateway that has none of its own."""
+"""Callers who show a token have its rights, and nobody has those of the gateway."""
 
 from __future__ import annotations
 
@@ -9,11 +9,15 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient
 
 import millpond.sync
+from millpond._local.certificates import Authority
 from millpond.errors import InvalidConfig
 from millpond.testing import LocalCluster
 from millpond_gateway.http.callers import Callers
@@ -115,16 +119,86 @@ def test_made_up_tokens_keep_nobody_out(secured: LocalCluster, guarded: Gateway)
     assert guarded.call("GET", "/v1/topics", **shown[0]).status == 401
 
 
-def test_a_gateway_with_rights_refuses_what_is_no_token(
-    secured: LocalCluster, monkeypatch: pytest.MonkeyPatch
-):
-    """A typing error would get a caller more rights than its token."""
-    assert secured.admin_token is not None
-    monkeypatch.setenv("MILLPOND_TOKEN", secured.admin_token)
-    with running(secured.bootstrap) as gateway:
-        assert gateway.call("GET", "/v1/cluster").status == 200
+PORTS = ("--schemas", "127.0.0.1:0", "--mqtt", "127.0.0.1:0", "--kafka", "127.0.0.1:0")
+
+
+def ports_serving(gateway: Gateway, user: tuple[str, str] | None = None) -> set[str]:
+    """Return the ports that serve this user, or a caller without a credential."""
+    shown = {} if user is None else basic(":".join(user))
+    served = set()
+    for port, path in (("http", "/v1/topics"), ("schemas", "/subjects")):
+        with closing(http.client.HTTPConnection(gateway.ready[port], timeout=30)) as connection:
+            connection.request("GET", path, headers=shown)
+            status = connection.getresponse().status
+        assert status in (200, 401)
+        served |= {port} if status == 200 else set()
+    with MqttClient(gateway.ready["mqtt"], user=user and (user[0], user[1].encode())) as device:
+        assert device.connack.reason in (ReasonCode.SUCCESS, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
+        served |= set() if device.connack.reason.is_failure else {"mqtt"}
+    settings = {"bootstrap.servers": gateway.ready["kafka"]}
+    if user is not None:
+        settings |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanisms": "PLAIN"}
+        settings |= {"sasl.username": user[0], "sasl.password": user[1]}
+    with suppress(KafkaException):
+        served |= {"kafka"} if AdminClient(settings).list_topics(timeout=3).topics else set()
+    return served
+
+
+@pytest.mark.parametrize("kind", ["token", "password"])
+def test_a_gateway_does_not_lend_its_credential(secured: LocalCluster, monkeypatch: pytest.MonkeyPatch, kind):
+    if kind == "token":
+        monkeypatch.setenv("MILLPOND_TOKEN", secured.admin_token)
+    else:
+        with secured.sync_client() as client:
+            client.admin.create_user("gateway", "a long password")
+            client.admin.add_rule("gateway", "administer", "topic:*")
+        monkeypatch.setenv("MILLPOND_USER", "gateway")
+        monkeypatch.setenv("MILLPOND_PASSWORD", "a long password")
+    with running(secured.bootstrap, *PORTS) as gateway:
+        assert ports_serving(gateway, ("any", secured.admin_token)) == {"http", "schemas", "mqtt", "kafka"}
+        assert ports_serving(gateway) == set()
         assert gateway.call("GET", "/v1/cluster", Authorization="Bearer mtp_x").status == 401
         assert gateway.call("GET", "/v1/cluster", **basic("nobody:wrong")).status == 401
+        assert gateway.ok("GET", "/readyz") == {"ready": True}
+
+
+@pytest.mark.parametrize("is_required", [True, False])
+def test_a_gateway_does_not_lend_its_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_required
+):
+    authority = Authority(tmp_path)
+    own = authority.client("admin")
+    config = {"security.required": is_required, "tls.client_ca": str(authority.certificate)}
+    anna = "anna", "a long password"
+    with LocalCluster(secure=True, config=config) as cluster:
+        monkeypatch.setenv("MILLPOND_CA", str(cluster.ca))
+        monkeypatch.setenv("MILLPOND_CERTIFICATE", str(own.certificate))
+        monkeypatch.setenv("MILLPOND_KEY", str(own.key))
+        with cluster.sync_client() as client, running(cluster.bootstrap, *PORTS) as gateway:
+            client.admin.create_user(*anna)
+            client.admin.add_rule("anna", "administer", "topic:*")
+            assert ports_serving(gateway, anna) == {"http", "schemas", "mqtt", "kafka"}
+            assert ports_serving(gateway) == set()
+            assert ports_serving(gateway, ("nobody", "made up")) == set()
+            client.admin.delete_user("anna")
+            block_until(lambda: gateway.call("GET", "/v1/me", **basic(":".join(anna))).status == 401)
+
+
+def test_only_mqtt_lends_the_credential_if_asked(secured: LocalCluster, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("MILLPOND_TOKEN", secured.admin_token)
+    with running(secured.bootstrap, *PORTS, "--mqtt-anonymous") as gateway:
+        assert ports_serving(gateway) == {"mqtt"}
+
+
+@pytest.mark.parametrize(("options", "more"), [((), {"mqtt"}), (("--no-mqtt-anonymous",), set())])
+def test_an_unsecured_cluster_serves_anonymous_callers(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, options, more
+):
+    with cluster.sync_client() as client:
+        monkeypatch.setenv("MILLPOND_TOKEN", client.admin.create_token("gateway"))
+    with running(cluster.bootstrap, *PORTS, *options) as gateway:
+        assert ports_serving(gateway) == {"http", "schemas", "kafka"} | more
+        assert gateway.ok("GET", "/v1/me")["kind"] == "anonymous"
 
 
 def test_a_token_that_was_revoked_opens_nothing(secured: LocalCluster, guarded: Gateway):

@@ -9,6 +9,7 @@ import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.kafka.conftest import wait_for_gateways
 from tests.support.gateway import running
+from tests.support.waiting import block_until
 
 
 def test_gateways_share_the_partitions_until_one_goes(
@@ -44,4 +45,12 @@ def test_where_callers_are_asked_gateways_need_rights_on_their_own_topics_only(
             running(cluster.bootstrap, "--kafka", "127.0.0.1:0") as other,
         ):
             for each in (one, other):
-                wait_for_gateways(each.ready["kafka"], {one.ready["kafka"], other.ready["kafka"]})
+                login = {
+                    "sasl.mechanisms": "PLAIN",
+                    "sasl.username": "any",
+                    "sasl.password": cluster.admin_token,
+                }
+                admin = AdminClient(
+                    {"bootstrap.servers": each.ready["kafka"], "security.protocol": "SASL_PLAINTEXT", **login}
+                )
+                block_until(lambda admin=admin: len(admin.list_topics(timeout=30).brokers) == 2)

@@ -42,17 +42,14 @@ class Callers:
         checks_host: bool,
         names: Collection[str] = (),
         origins: Collection[str] = (),
-        has_rights: bool = False,
     ) -> None:
         """`checks_host`: requests for an unknown host name are rejected. `names`: further host names
-        to accept. `origins`: other sites whose pages may call, or `*`. `has_rights`: the gateway has a
-        credential of its own, whose rights anonymous callers get.
+        to accept. `origins`: other sites whose pages may call, or `*`.
 
         Raises InvalidConfig for an entry of `origins` that is not an origin.
         """
         self._origins = frozenset(map(_normalize_origin, origins))
         self._checks_host = checks_host
-        self.has_rights: Final = has_rights
         self._known = {"localhost", *(name.lower() for name in names)}
 
     def check(self, request: Request) -> None:
@@ -92,8 +89,7 @@ class Callers:
     def credential_of(self, request: Request) -> Credential:
         """Return a caller's credential: a bearer token, or the token or name and password of HTTP Basic.
 
-        Any other Authorization header is taken to be meant for a proxy, and the caller is anonymous. But if
-        anonymous callers get the gateway's own rights, such a header raises Refusal.
+        Any other Authorization header is taken to be meant for a proxy, and the caller is anonymous.
         """
         shown = header_of(request, b"authorization")
         if shown is None:
@@ -106,8 +102,6 @@ class Callers:
                 name, _, password = b64decode(text.strip(), validate=True).decode().partition(":")
                 is_only_token = name.startswith(TOKEN_PREFIX) and not password
                 return Credential(name) if is_only_token else credential_of(name, password)
-        if self.has_rights:
-            raise Refusal(401, "UNAUTHENTICATED", "the authorization is not a token of this cluster")
         return ANONYMOUS
 
 

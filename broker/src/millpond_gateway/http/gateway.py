@@ -4,10 +4,9 @@ So brokers check each caller's own rights, and no caller reaches the consumers o
 `routes.schemas` take the caller's `Gateway` from the pool `Gateways`, and handlers get it as their first
 argument.
 
-Credentials that the cluster refuses, other than millpond's tokens, may be meant for a proxy in front. A
-gateway without rights of its own therefore treats the caller as anonymous, if anonymous callers are allowed.
-A gateway with rights of its own refuses the call, because the caller would otherwise get those rights. A
-wrong millpond token is never ignored.
+Credentials that the cluster refuses, other than millpond's tokens, may be meant for a proxy in front. The
+caller is then anonymous, if the cluster allows that. A wrong millpond token is never ignored. No caller gets
+the gateway's own credential.
 """
 
 from __future__ import annotations
@@ -90,7 +89,7 @@ class Gateways(Pool[Gateway]):
         """Return the gateway for a request's credential, as `of` does.
 
         A name and password that the cluster refuses may be meant for a proxy. Such a caller is anonymous, if
-        the cluster allows that and the gateway has no rights of its own.
+        the cluster allows that.
         """
         if (jwt := jwt_of(request)) is not None and (accepted := await self._jwts.accept(jwt)) is not None:
             request.scope[LIFETIME_KEY] = asyncio.get_running_loop().time() + accepted.left_s
@@ -103,7 +102,7 @@ class Gateways(Pool[Gateway]):
             except Unauthenticated as error:
                 ignored = "the Authorization header has no token of this cluster, nor a JWT of its issuers"
                 raise Unauthenticated(reason=f"{error.reason}; {ignored}") from None
-        if credential.user is not None and not callers.has_rights and not self.refuses_anonymous:
+        if credential.user is not None and not self.refuses_anonymous:
             try:
                 with self.of(credential) as gateway:
                     await gateway.cluster.client()

@@ -59,8 +59,7 @@ class KafkaGateway:
 
     async def run_on(self, port: socket.socket) -> None:
         """Serve until `stop`."""
-        has_own_credential = self._options.has_own_credential
-        heartbeats = Heartbeats(self._clusters, self._peers, has_own_credential=has_own_credential)
+        heartbeats = Heartbeats(self._clusters, self._peers)
         if not self._options.is_on_demand:
             self.gateway.visited.set()
         async with asyncio.TaskGroup() as tasks:

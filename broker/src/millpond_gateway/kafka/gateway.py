@@ -40,8 +40,6 @@ class Options:
     """How many credentials may have connections of their own to the cluster."""
     is_on_demand: bool = False
     """Whether the gateway creates nothing in the cluster before its first client connects."""
-    has_own_credential: bool = False
-    """Whether the gateway was given a token or a certificate for the cluster."""
 
 
 class Backlog:

@@ -14,7 +14,7 @@ import millpond
 from millpond.errors import Forbidden, MillpondError, Unauthenticated
 from millpond_gateway.kafka.peers import BEAT_SECONDS, Peers
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.credential import ANONYMOUS
+from millpond_gateway.shared.credential import ANONYMOUS, own_credential
 from millpond_gateway.shared.pool import Pool
 
 GATEWAYS: Final = "kafka.gateways"
@@ -35,8 +35,8 @@ class Heartbeats:
     reads to `Peers`.
     """
 
-    def __init__(self, clusters: Pool[Cluster], peers: Peers, *, has_own_credential: bool) -> None:
-        self._has_own_credential = has_own_credential
+    def __init__(self, clusters: Pool[Cluster], peers: Peers) -> None:
+        self._credential = own_credential()
         self._clusters = clusters
         self._peers = peers
         self._key = str(peers.own.id).encode()
@@ -55,11 +55,11 @@ class Heartbeats:
         await begun.wait()
         while not self._is_stopping:
             try:
-                with self._clusters.use(ANONYMOUS) as cluster:
+                with self._clusters.use(self._credential) as cluster:
                     await self._exchange_heartbeats(await cluster.client())
             except MillpondError as error:
                 # In a secured cluster, a single gateway is meant to run without a credential.
-                is_meant = not self._has_own_credential and isinstance(error, Unauthenticated | Forbidden)
+                is_meant = self._credential == ANONYMOUS and isinstance(error, Unauthenticated | Forbidden)
                 if not (is_meant or self._has_warned or self._is_stopping):
                     self._has_warned = True
                     _log.warning("Kafka gateways do not know of each other for now: %s", error)

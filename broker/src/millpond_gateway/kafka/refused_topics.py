@@ -19,7 +19,7 @@ import millpond
 from millpond.errors import Forbidden, MillpondError, Unauthenticated, UnknownTopic
 from millpond.gateways import find_topic
 from millpond_gateway.kafka.gateway import Gateway
-from millpond_gateway.shared.credential import ANONYMOUS
+from millpond_gateway.shared.credential import own_credential
 
 TOPIC: Final = "kafka.refusals"
 CONFIG: Final = {
@@ -96,5 +96,5 @@ class RefusedTopics:
 
     @asynccontextmanager
     async def _client(self) -> AsyncIterator[millpond.Client]:
-        with self._gateway.clusters.use(ANONYMOUS) as cluster:
+        with self._gateway.clusters.use(own_credential()) as cluster:
             yield await cluster.client()

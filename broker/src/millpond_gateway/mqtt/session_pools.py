@@ -24,12 +24,12 @@ from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_connect
 from millpond_gateway.mqtt.session_pool import SessionPool
 from millpond_gateway.mqtt.sessions.table import SESSIONS, now_ms
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.credential import ANONYMOUS, Credential, credential_of
+from millpond_gateway.shared.credential import ANONYMOUS, OWN, Credential, credential_of, own_credential
 from millpond_gateway.shared.jwts import Jwts
 from millpond_gateway.shared.pool import PROVEN_MAX, Admit, Pool
 
 WARM_UP_SECONDS: Final = 5.0
-"""How long a starting gateway waits for its own pool, which is that of the credential ANONYMOUS."""
+"""How long a starting gateway waits for its own pool."""
 OPEN_SECONDS: Final = 8.0
 """How long a client waits for its pool."""
 RESTART_SECONDS: Final = 1.0
@@ -51,11 +51,9 @@ class Options:
     """Filters that nobody may subscribe to."""
     creates_queues: bool = True
     """Whether `$queue/…` creates a queue when it is first used."""
-    allows_anonymous: bool = True
-    """Whether clients without a credential get in, with the gateway's own rights."""
-    has_own_credential: bool = False
-    """Whether the gateway has a credential of its own. If so, it keeps trying its own pool after a refusal,
-    because the cluster may accept that credential later.
+    allows_anonymous: bool | None = None
+    """For clients without a credential. True: they get the gateway's own permissions. False: they are
+    rejected. None: they are anonymous to the brokers, so only an unsecured cluster serves them.
     """
     credentials_max: int = PROVEN_MAX
     """How many credentials may have connections of their own to the cluster."""
@@ -162,6 +160,7 @@ class SessionPools(Pool[SessionPoolRunner]):
         """`connect` creates a connection to the cluster, and `queues` the service for work queues on it."""
         super().__init__(lambda credential: SessionPoolRunner(self, credential), options.credentials_max)
         self.connect: Final = connect
+        self._own: Final = own_credential()
         self._jwts = Jwts(connect(ANONYMOUS).bootstrap)
         self.queues: Final = queues
         self.options: Final = options
@@ -169,10 +168,10 @@ class SessionPools(Pool[SessionPoolRunner]):
         """The pools that read `mqtt.live`, but have no right to send heartbeats. They add themselves."""
 
     async def warm_up(self) -> None:
-        """Open the anonymous pool before the first client needs it. Gives up quietly on an error or
+        """Open the gateway's own pool before the first client needs it. Gives up quietly on an error or
         timeout.
         """
-        with suppress(MillpondError, TimeoutError), self.use(ANONYMOUS) as runner:
+        with suppress(MillpondError, TimeoutError), self.use(self._own) as runner:
             async with asyncio.timeout(WARM_UP_SECONDS):
                 await runner.wait_for_pool()
 
@@ -183,8 +182,12 @@ class SessionPools(Pool[SessionPoolRunner]):
         """
         credential = _credential_of_connect(connect)
         if credential == ANONYMOUS:
-            if not self.options.allows_anonymous:
+            if self.options.allows_anonymous is False:
                 raise Unauthenticated(reason="this gateway requires a token or a password")
+            if self.options.allows_anonymous:
+                with self.use(self._own) as runner:
+                    yield await runner.wait_for_pool(), UNRESTRICTED
+                return
         elif (found := await self._admit_to_own_pool(credential)) is not None:
             yield found
             return
@@ -200,10 +203,10 @@ class SessionPools(Pool[SessionPoolRunner]):
         """Return the gateway's own pool, which is never evicted, with a client's login. Returns None if the
         client needs a pool with its credential.
         """
-        if self.refuses_anonymous and not self.options.has_own_credential:
+        if self.refuses_anonymous and self._own == ANONYMOUS:
             return None
         try:
-            with self.use(ANONYMOUS) as runner:
+            with self.use(self._own) as runner:
                 pool = await runner.wait_for_pool()
         except (Unauthenticated, Forbidden):
             return None
@@ -212,6 +215,8 @@ class SessionPools(Pool[SessionPoolRunner]):
         login = await pool.logins.check(credential) if pool.has_all_rights else None
         if login is None or login.is_foreign:
             return None
+        if self._own == OWN and login.is_unrestricted and not login.ticket:
+            return None  # the brokers have ignored the credential, so the client is anonymous
         if not login.is_unrestricted and may(login, "administer", SESSIONS):
             # An administrator is not a device. It gets a connection of its own, so that the brokers apply its
             # rules for queues, and its quotas.

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
-from millpond.gateways import ScramExchange, SharedToken, scram, view_of
-from millpond_gateway.shared.credential import Credential
+from millpond.gateways import NoToken, ScramExchange, SharedToken, scram, view_of
+from millpond_gateway.shared.credential import ANONYMOUS, Credential, has_certificate
 from millpond_gateway.shared.pool import Admit, pool_full_error
 
 CONNECT_SECONDS: Final = 5.0
@@ -25,7 +25,7 @@ OPEN_SECONDS: Final = 2.0
 RETRY_SECONDS: Final = 0.5
 """The pause after a failed attempt to connect."""
 POLL_SECONDS: Final = 0.25
-"""How often a connection with JWTs looks whether they have ended. That needs no call to a broker."""
+"""How often a connection whose identity can change looks for new metadata. That needs no call to a broker."""
 
 
 class Cluster:
@@ -41,6 +41,10 @@ class Cluster:
         millpond.connect(bootstrap, token=credential.token, user=credential.user)  # only checks the arguments
         self.bootstrap: Final = bootstrap
         self._credential = credential
+        self._checks_identity = credential.shared is not None or (has_certificate() and not credential.is_own)
+        """Whether brokers may take the connection for somebody else. They ignore a JWT of an unknown issuer
+        and the name of an unknown user, and then identify the connection by the gateway's certificate.
+        """
         self._delivery_s = delivery_s
         self._client: millpond.Client | None = None
         self._producer: millpond.Producer[bytes, bytes] | None = None
@@ -72,8 +76,8 @@ class Cluster:
 
     @asynccontextmanager
     async def running(self, admit: Admit) -> AsyncIterator[None]:
-        """Connect in the background, and close the connection on exit. When the JWTs of an open connection
-        have ended, the block is cancelled, and Unauthenticated is raised in a group.
+        """Connect in the background, and close the connection on exit. When an open connection loses its
+        identity, the block is cancelled, and Unauthenticated is raised in a group.
         """
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -96,14 +100,15 @@ class Cluster:
             except MillpondError as error:
                 self._error = error
                 await asyncio.sleep(RETRY_SECONDS)
-        if self._client is not None and self._credential.shared is not None:
+        if self._client is not None and self._checks_identity:
             self._error = await _wait_for_refusal(self._client, self._credential.shared)
             self.is_refused = True
             raise self._error
 
     async def _connect_once(self, admit: Admit) -> None:
         shared = self._credential.shared
-        token: Any = shared or self._credential.token  # only gateways may pass a SharedToken
+        # Only gateways may pass a NoToken or a SharedToken.
+        token: Any = NoToken() if self._credential == ANONYMOUS else shared or self._credential.token
         client = millpond.connect(
             self.bootstrap,
             client_id="millpond-gateway",
@@ -114,7 +119,7 @@ class Cluster:
         async with AsyncExitStack() as unless_admitted:
             unless_admitted.push_async_callback(client.close)
             await client
-            if shared is not None:
+            if self._checks_identity:
                 await _check_principal(client, shared)
             producer = await client.producer(delivery_timeout=self._delivery_s)
             if admit():
@@ -164,21 +169,31 @@ class Cluster:
             raise ClientClosed(what="gateway")
 
 
-async def _check_principal(client: millpond.Client, shared: SharedToken) -> None:
-    """Raise Unauthenticated if brokers ignore the JWT, as they do once its issuer is removed."""
+async def _check_principal(client: millpond.Client, shared: SharedToken | None) -> None:
+    """Raise Unauthenticated if brokers ignore the JWT, as they do once its issuer is removed, or if they
+    identify the connection by the gateway's certificate.
+    """
     identity = await client.admin.identify()
-    if (identity.kind, identity.name) != ("token", shared.principal):
+    if shared is not None and (identity.kind, identity.name) != ("token", shared.principal):
         shared.refusal = Unauthenticated(reason="the token's issuer was removed or changed")
         raise copy.copy(shared.refusal)
+    if identity.kind == "certificate":
+        raise Unauthenticated(reason="this gateway requires a valid token or password")
 
 
-async def _wait_for_refusal(client: millpond.Client, shared: SharedToken) -> Unauthenticated:
-    """Return why a connection's JWTs have ended. Brokers are asked only when the metadata have changed."""
+async def _wait_for_refusal(client: millpond.Client, shared: SharedToken | None) -> Unauthenticated:
+    """Return why a connection has lost its identity. Brokers are asked only when the metadata has changed."""
     checked_version = -1
-    while shared.refusal is None:
+    while shared is None or shared.refusal is None:
         await asyncio.sleep(POLL_SECONDS)
         if (version := view_of(client).version) != checked_version:
-            with suppress(MillpondError):  # a final one sets `refusal`
+            try:
                 await _check_principal(client, shared)
+            except Unauthenticated as error:
+                if shared is None:  # for JWTs, a final error sets `refusal`
+                    return error
+            except MillpondError:
+                continue
+            else:
                 checked_version = version
     return copy.copy(shared.refusal)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Final, NamedTuple
 
 from millpond.gateways import SharedToken
@@ -16,6 +17,8 @@ class Credential(NamedTuple):
     token: str | None = None
     user: tuple[str, str] | None = None
     shared: SharedToken | None = None
+    is_own: bool = False
+    """Whether this stands for the gateway's own credential, which the SDK takes from the environment."""
 
     @property
     def secret(self) -> str:
@@ -24,7 +27,22 @@ class Credential(NamedTuple):
 
 
 ANONYMOUS: Final = Credential()
-"""The credential of a client that presents none. Such a client has the gateway's own rights."""
+"""The credential of a client that presents none. The brokers decide whether it is served."""
+OWN: Final = Credential(is_own=True)
+"""The gateway's own token, password or certificate, for the work that it does on its own behalf."""
+_CERTIFICATE_VARIABLE: Final = "MILLPOND_CERTIFICATE"
+_OWN_VARIABLES: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_USER", _CERTIFICATE_VARIABLE)
+"""The environment variables that give the gateway a credential. Command-line options set them too."""
+
+
+def own_credential() -> Credential:
+    """Return OWN, or ANONYMOUS if the gateway was given no credential."""
+    return OWN if any(map(os.environ.get, _OWN_VARIABLES)) else ANONYMOUS
+
+
+def has_certificate() -> bool:
+    """Whether the gateway has a client certificate. Every connection to the brokers then presents it."""
+    return bool(os.environ.get(_CERTIFICATE_VARIABLE))
 
 
 def credential_of(name: str, password: str) -> Credential:

@@ -7,7 +7,7 @@ A credential is *unproven* until the cluster accepts it, and *proven* from then 
 - In a full pool, a newly proven credential evicts the connection that has been idle longest. If no connection
   is idle, the credential is refused.
 - A refusal is remembered for a few seconds.
-- The anonymous connection counts towards no limit and never expires.
+- The anonymous connection and the gateway's own count towards no limit and never expire.
 
 `http.gateway`, `mqtt.session_pools` and `kafka.app` create the pools.
 """
@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Final, Generic, Protocol, Self, TypeAlias, TypeVar
 
 from millpond.errors import BrokerNotReady, ClientClosed, InvalidConfig, Unauthenticated
-from millpond_gateway.shared.credential import ANONYMOUS, Credential
+from millpond_gateway.shared.credential import ANONYMOUS, OWN, Credential
 from millpond_gateway.shared.tasks import Background
 
 PROVEN_MAX: Final = 100
@@ -37,6 +37,7 @@ REFUSED_SECONDS: Final = 5.0
 """How long a refusal is remembered. It is short because the credential may have been created just now."""
 POLL_SECONDS: Final = 10.0
 """How often the pool looks for idle connections."""
+_PERMANENT: Final = (ANONYMOUS, OWN)
 
 Admit: TypeAlias = Callable[[], bool]
 """Tells the pool that the cluster has accepted a credential. Returns whether the pool has room for it."""
@@ -147,7 +148,7 @@ class Pool(Generic[T]):
             if _now() < until:
                 return entry
             del self._refused[credential]
-        if credential != ANONYMOUS and len(self._entries_towards_limit(is_proven=False)) >= UNPROVEN_MAX:
+        if credential not in _PERMANENT and len(self._entries_towards_limit(is_proven=False)) >= UNPROVEN_MAX:
             raise pool_full_error()
         try:
             entry = self._entries[credential] = _Entry(self._connect(credential))
@@ -161,7 +162,7 @@ class Pool(Generic[T]):
         return {
             credential: entry
             for credential, entry in self._entries.items()
-            if credential != ANONYMOUS and entry.is_proven == is_proven
+            if credential not in _PERMANENT and entry.is_proven == is_proven
         }
 
     async def _run_connection(self, credential: Credential, entry: _Entry[T]) -> None:
@@ -184,8 +185,9 @@ class Pool(Generic[T]):
             return False
         if credential == ANONYMOUS:
             self.refuses_anonymous = False
-        elif (
-            not entry.is_proven
+        if (
+            credential not in _PERMANENT
+            and not entry.is_proven
             and len(proven := self._entries_towards_limit(is_proven=True)) >= self._proven_max
         ):
             idle = [each for each in proven if proven[each].is_idle]
@@ -205,7 +207,7 @@ class Pool(Generic[T]):
         for credential, entry in list(self._entries.items()):
             if not entry.is_idle:
                 entry.used_at = now
-            elif credential != ANONYMOUS and now >= entry.used_at + _idle_seconds(credential):
+            elif credential not in _PERMANENT and now >= entry.used_at + _idle_seconds(credential):
                 self._evict(credential)
 
 

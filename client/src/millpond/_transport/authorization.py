@@ -51,6 +51,10 @@ class UserKey(NamedTuple):
         return f"UserKey({self.name!r})"
 
 
+class NoToken:
+    """As a client's token: send no token and no password, even if the environment has one."""
+
+
 class RenewableToken:
     """A token that is replaced while its client runs. A stream keeps the token with which it began."""
 
@@ -186,7 +190,7 @@ def claims_of(authorization: Authorization) -> dict[str, object]:
 
 def authorization_of(
     environ: Mapping[str, str],
-    token: str | SharedToken | None = None,
+    token: str | SharedToken | NoToken | None = None,
     user: tuple[str, str] | None = None,
     token_file: str | os.PathLike[str] | None = None,
 ) -> Authorization:
@@ -204,6 +208,8 @@ def authorization_of(
         if isinstance(user, UserKey):
             return f"Scram {_encode_credentials(*user)}"
         return _basic_header(*user)
+    if isinstance(token, NoToken):
+        return None
     if isinstance(token, SharedToken):
         return token
     if token is not None and not isinstance(token, str):

@@ -24,7 +24,7 @@ from millpond.errors import MillpondError, OperationTimeout
 from millpond.gateways import read_to_end
 from millpond_gateway.kafka.heartbeats import CONFIG
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.credential import ANONYMOUS
+from millpond_gateway.shared.credential import own_credential
 from millpond_gateway.shared.pool import Pool
 
 GENERATIONS: Final = "kafka.groups"
@@ -101,7 +101,7 @@ class Generations:
     async def _opened(self) -> AsyncIterator[Any]:
         """Yield the open table. Opening it and running the block may take CALL_SECONDS together."""
         try:
-            with self._clusters.use(ANONYMOUS) as cluster:
+            with self._clusters.use(own_credential()) as cluster:
                 async with asyncio.timeout(CALL_SECONDS):
                     await self._ensure_table(await cluster.client())
                     yield self._table

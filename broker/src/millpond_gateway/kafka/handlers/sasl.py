@@ -1,6 +1,6 @@
 """SaslHandshake and SaslAuthenticate: authenticate a client against the cluster's tokens and users.
 
-A client that does not authenticate has the gateway's own rights. `connection` also calls
+A client that does not authenticate is anonymous to the brokers. `connection` also calls
 `handle_sasl_message` directly, for clients that send their SASL messages without headers.
 
 SCRAM accepts a password in two forms: unchanged, which is how Kafka's clients hash it, and normalized with

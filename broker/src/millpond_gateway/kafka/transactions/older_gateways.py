@@ -15,7 +15,7 @@ from typing import Final
 from millpond.gateways import TransactionName, view_of
 from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.peers import Peer
-from millpond_gateway.shared.credential import ANONYMOUS
+from millpond_gateway.shared.credential import own_credential
 
 TOPIC: Final = "kafka.transactions"
 CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
@@ -51,7 +51,7 @@ async def announce_transaction(call: KafkaCall, identity: TransactionName, name:
 
 
 async def _write(call: KafkaCall, key: str, fields: dict[str, TransactionName]) -> None:
-    with call.gateway.clusters.use(ANONYMOUS) as cluster:
+    with call.gateway.clusters.use(own_credential()) as cluster:
         client = await cluster.client()
         if TOPIC not in view_of(client).topics:
             await client.admin.create_topic(

@@ -103,8 +103,9 @@ DELIVERY_SECONDS: Final = 5.0
 @click.option(
     "--mqtt-anonymous/--no-mqtt-anonymous",
     "mqtt_allows_anonymous",
-    default=True,
-    help="Allow anonymous MQTT clients, which get the gateway's own permissions.  [default: yes]",
+    default=None,
+    help="Give anonymous MQTT clients the gateway's own permissions, or always reject them.  [default: only"
+    " an unsecured cluster serves them]",
 )
 @click.option(
     "--mqtt-on-demand",
@@ -191,8 +192,8 @@ def command(
     and /openapi.json. Use --mqtt to accept MQTT 3.1.1 and 5.0 clients, and --kafka to accept Kafka clients.
     Several gateways can run side by side.
 
-    A caller that presents a token gets the token's permissions. Other callers get the gateway's own
-    permissions, which means full access if the cluster does not require authentication.
+    A caller that presents a token gets the token's permissions. Other callers are served only if the
+    cluster is unsecured. The gateway uses its own credential for its internal topics and for MQTT devices.
 
     Examples:
       millpond gateway
