@@ -63,6 +63,7 @@ class Mqtt:
     creates_queues: bool = True
     credentials_max: int = PROVEN_MAX
     allows_anonymous: bool | None = None
+    drops_rejected: bool = False
     is_on_demand: bool = False
 
 
@@ -164,6 +165,7 @@ async def _open_mqtt_service(
         creates_queues=mqtt.creates_queues,
         credentials_max=mqtt.credentials_max,
         allows_anonymous=mqtt.allows_anonymous,
+        drops_rejected=mqtt.drops_rejected,
         is_on_demand=mqtt.is_on_demand,
     )
     gateway = MqttGateway(

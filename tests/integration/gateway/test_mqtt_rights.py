@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from millpond.testing import LocalCluster
-from millpond_gateway.mqtt.packets import Disconnect, Properties, ReasonCode, Version, Will
+from millpond_gateway.mqtt.packets import Disconnect, Properties, Publish, ReasonCode, Version, Will
 from millpond_gateway.shared.pool import PROVEN_MAX
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient, is_quiet
@@ -84,6 +84,38 @@ def test_a_device_reaches_only_the_topics_with_its_name(address, admin, service,
         assert service.payloads(1) == [b"allowed"]
         service.publish(f"down/{name}", b"command")
         assert client.payloads(1) == [b"command"]
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+def test_a_rejected_message_of_version_3_ends_the_connection_and_needs_attention(
+    secured, address, admin, name, qos
+):
+    user = device(admin, name)
+    for _ in range(2):  # a resent message with QoS 2 must not count as a duplicate of a stored one
+        client = MqttClient(address, name, user=user, version=Version.V3_1_1, clean=False)
+        assert client.publish(f"up/{name}", b"allowed", qos) == 0
+        client.send(Publish("up/other", b"forbidden", qos, packet_id=77))
+        assert client.read() is None
+        client.cut()
+    with running(secured.bootstrap) as console:
+        console.token = secured.admin_token
+
+        def found() -> list[dict]:
+            return [each for each in console.ok("GET", "/v1/attention")["items"] if name in each["text"]]
+
+        block_until(found)
+        (finding,) = found()
+    assert finding["kind"] == "device_rejected"
+    assert "mqtt:up/other" in finding["cause"]
+
+
+def test_the_operator_can_have_rejected_messages_dropped(secured, address, admin, name, monkeypatch):
+    monkeypatch.setenv("MILLPOND_TOKEN", secured.admin_token)
+    with (
+        running(secured.bootstrap, "--mqtt", "127.0.0.1:0", "--mqtt-drop-rejected") as gateway,
+        MqttClient(gateway.ready["mqtt"], user=device(admin, name), version=Version.V3_1_1) as client,
+    ):
+        assert [client.publish(topic, b"x") for topic in ("up/other", f"up/{name}")] == [0, 0]
 
 
 def test_whoever_has_no_right_is_told_at_once(address, admin, name):

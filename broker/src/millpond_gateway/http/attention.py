@@ -59,6 +59,7 @@ Kind = Literal[
     "task_failing",
     "queue_failing",
     "copies_dropped",
+    "device_rejected",
     "queue_at_depth",
     "writes_refused",
     "dead_letters",
@@ -160,6 +161,13 @@ def findings_of_bound_queues(depths: Mapping[str, int | None], figures: Figures)
         text = f"Queue {topic.name} drops its copies of MQTT messages that devices see acknowledged."
         count = max(1, sum(topic.refused[code] for code in codes))
         yield Finding("copies_dropped", "critical", text, cause, count, topic=topic.name, group=full)
+
+
+def findings_of_devices(causes: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield a finding for each MQTT client that resends a rejected message. `causes` is by client id."""
+    for client_id, cause in causes.items():
+        text = f"MQTT client {client_id} is disconnected each time it sends a message that is rejected."
+        yield Finding("device_rejected", "critical", text, cause, 1)
 
 
 class Rank(NamedTuple):

@@ -324,6 +324,9 @@ class Connection:
             self._close()
 
     def _end_as_malformed(self, error: Malformed) -> None:
+        is_about_message = error.reason in (ReasonCode.PACKET_TOO_LARGE, ReasonCode.TOPIC_NAME_INVALID)
+        if is_about_message and self._pool is not None and not self.is_v5:
+            self._pool.rejections.report(self.id, str(error))
         self.end(Answer(error.reason, str(error)), error)
 
     def end(self, answer: Answer, error: Malformed | None = None) -> None:
@@ -630,7 +633,7 @@ class Connection:
             answer = self.pool.answer_of(outcome)
             is_final = True
             if answer.reason == 0 or (self.is_v5 and publish.qos):
-                return answer  # otherwise the client cannot be told of the refusal, so it is logged
+                return answer  # otherwise the client cannot be told of the rejection
         except Unavailable as error:
             answer = Answer(ReasonCode.SERVER_BUSY, str(error))
             is_final = False
@@ -641,13 +644,20 @@ class Connection:
             answer = Answer(ReasonCode.UNSPECIFIED_ERROR)
             is_final = False
         if is_final or not publish.qos:
-            if not self._has_lost:
-                self._has_lost = True
-                _log.warning("messages of MQTT client %r are not stored: %s", self.id, answer.text)
             self.session.received.pop(publish.packet_id, None)
+            self._on_message_rejected(publish, answer)
         else:
             self.end(answer)
         return answer
+
+    def _on_message_rejected(self, publish: Publish, answer: Answer) -> None:
+        """Before version 5, every acknowledgement means success, so the connection is closed instead."""
+        if publish.qos and not self.is_v5 and not self._pools.options.drops_rejected:
+            self.pool.rejections.report(self.id, answer.text)
+            self.end(answer)
+        elif not self._has_lost:
+            self._has_lost = True
+            _log.warning("messages of MQTT client %r are not stored: %s", self.id, answer.text)
 
     # --- messages for the client --------------------------------------------------------------------------
 

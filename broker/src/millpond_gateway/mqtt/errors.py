@@ -24,11 +24,11 @@ def is_transient(error: MillpondError) -> bool:
 
 
 def is_permanent_refusal(error: MillpondError, *, is_v5: bool) -> bool:
-    """Whether a message is rejected for good, and should be acknowledged so that it is not sent again. After
-    any other error the client has to resend it, as it may have the only copy.
+    """Whether a message is rejected permanently. After any other error the client has to resend it, as it may
+    have the only copy.
 
-    Version 3.1.1 has no reason codes, and its clients take every acknowledgement for a success. So they get
-    none when a quota is exceeded or their credential has expired.
+    Version 3.1.1 has no reason codes, so its clients also resend when a quota is exceeded or their credential
+    has expired, even if the gateway drops rejected messages.
     """
     if isinstance(error, QuotaExceeded | Unauthenticated):
         return is_v5

@@ -64,6 +64,7 @@ from millpond_gateway.mqtt.sessions.stored import HeldSubscription
 from millpond_gateway.mqtt.sessions.table import CLIENT, POOL, SESSIONS, TAKE, Sessions, now_ms
 from millpond_gateway.mqtt.storing import MessageStore
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.rejections import Rejections
 from millpond_gateway.shared.tasks import Background
 
 CHECK_SECONDS: Final = 0.5
@@ -105,6 +106,7 @@ class SessionPool:
         """Whether the pool's credential may read and write all of the gateway's topics."""
         self.cluster: Final = cluster
         self.queues: Final = queues
+        self.rejections: Final = Rejections(cluster, background)
         self._background = background
         self._refused = frozenset(refused)
         """Filters that nobody may subscribe to."""

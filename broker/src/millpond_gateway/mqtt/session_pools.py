@@ -55,6 +55,8 @@ class Options:
     """For clients without a credential. True: they get the gateway's own permissions. False: they are
     rejected. None: they are anonymous to the brokers, so only an unsecured cluster serves them.
     """
+    drops_rejected: bool = False
+    """Whether a rejected message of a client before version 5 is acknowledged and dropped."""
     credentials_max: int = PROVEN_MAX
     """How many credentials may have connections of their own to the cluster."""
     is_on_demand: bool = False

@@ -39,7 +39,7 @@ TRACES: Final = "millpond.traces"
 
 BUILT_IN_TOPICS: Final = frozenset(
     "kafka.gateways kafka.groups kafka.refusals kafka.transactions millpond.replies millpond.traces"
-    " mqtt.live mqtt.messages mqtt.queues mqtt.retained mqtt.sessions mqtt.webhooks".split()
+    " mqtt.live mqtt.messages mqtt.queues mqtt.rejections mqtt.retained mqtt.sessions mqtt.webhooks".split()
 )
 """The topics that gateways and the SDK create for themselves."""
 

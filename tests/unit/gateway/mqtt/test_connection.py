@@ -30,6 +30,7 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.codec import Reader, encode
 from millpond_gateway.mqtt.queue_port import Answer
+from millpond_gateway.mqtt.session_pools import Options
 from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.shared.tasks import Background
 
@@ -60,7 +61,9 @@ class Link:
         self.is_read = is_wanted
 
 
-async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> list[Packet]:
+async def heard(
+    version: Version, qos: int, outcome: MillpondError | Answer, *, drops: bool = False
+) -> list[Packet]:
     """What the client of this version gets for a message, before it says goodbye."""
 
     async def stored() -> Answer:
@@ -70,14 +73,15 @@ async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> 
 
     async with Background() as background:
         link = Link()
-        pools = SimpleNamespace(
-            options=SimpleNamespace(packet_bytes_max=1000), background=background, is_closed=False
-        )
+        pools = SimpleNamespace(options=Options(drops_rejected=drops), background=background, is_closed=False)
         client = Connection(link, pools)
         client.session = MqttSession("c", Connect(client_id="c", version=version))
         client._reader.version = version
         client._pool = SimpleNamespace(
-            publish=lambda *_: stored(), answer_of=lambda answer: answer, on_client_left=lambda *_, **__: None
+            publish=lambda *_: stored(),
+            answer_of=lambda answer: answer,
+            on_client_left=lambda *_, **__: None,
+            rejections=SimpleNamespace(report=lambda *_: None),
         )
         client.received(encode(Publish("t", b"x", qos, packet_id=1), version))
         await asyncio.sleep(0)
@@ -96,18 +100,26 @@ async def test_what_may_be_lost_is_not_acknowledged(error: MillpondError, qos: i
 
 
 async def test_what_is_refused_does_not_come_again():
-    assert [type(packet) for packet in await heard(V3, 1, FORBIDDEN)] == [Puback]
     for error in (FORBIDDEN, FULL):
         for qos, kind in ((1, Puback), (2, Pubrec)):
             (packet,) = await heard(V5, qos, error)
             assert isinstance(packet, kind)
             assert packet.reason.is_failure
     for error in (FULL, Unauthenticated(reason="the token has expired")):
-        assert await heard(V3, 1, error) == []
+        assert await heard(V3, 1, error, drops=True) == []
+
+
+@pytest.mark.parametrize("outcome", [FORBIDDEN, Answer(ReasonCode.TOPIC_NAME_INVALID, "no such name")])
+@pytest.mark.parametrize(("qos", "kind"), [(1, Puback), (2, Pubrec)])
+async def test_version_3_acknowledges_a_rejected_message_only_if_the_operator_asks(outcome, qos, kind):
+    assert await heard(V3, qos, outcome) == []
+    assert await heard(V3, qos, outcome, drops=True) == [kind(1)]
 
 
 async def test_the_log_tells_of_a_refusal_that_the_client_cannot_be_told_of(caplog):
-    assert await heard(V3, 1, Answer(ReasonCode.TOPIC_NAME_INVALID, "no such name")) == [Puback(1)]
+    assert await heard(V3, 1, Answer(ReasonCode.TOPIC_NAME_INVALID, "no such name"), drops=True) == [
+        Puback(1)
+    ]
     assert "no such name" in caplog.text
 
 

@@ -12,6 +12,7 @@ from millpond_gateway.http.attention import (
     finding_of_refused,
     findings,
     findings_of_bound_queues,
+    findings_of_devices,
     folded,
     rank_of,
 )
@@ -20,6 +21,7 @@ from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
 from millpond_gateway.http.refused_jobs import find_refused_jobs
+from millpond_gateway.shared.rejections import recent_rejections
 
 
 class Findings(msgspec.Struct, kw_only=True):
@@ -97,6 +99,7 @@ async def attention(gateway: Gateway, call: HttpCall) -> Findings:
     refused = await find_refused_jobs(client, figures)
     found = [*findings(status, figures), *map(finding_of_refused, refused)]
     found += findings_of_bound_queues(await bound_queue_depths(client, figures), figures)
+    found += findings_of_devices(await recent_rejections(client))
     if call.query.fold and not call.query.search:
         found = folded(found, figures)
     items, after, total = listing_of(found, call.query, rank_of, Rank)

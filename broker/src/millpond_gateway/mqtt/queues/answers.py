@@ -47,9 +47,7 @@ def is_refused_by_queue(error: MillpondError) -> bool:
 def answer_for_unstored_job(error: MillpondError, *, is_v5: bool) -> Answer:
     """Return the answer for a job that was not stored. Raises Unavailable if the client has to resend it.
 
-    Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so they get an
-    acknowledgement only if the job can never be stored. They would otherwise resend that job for ever, and
-    send nothing else.
+    Version 3.1.1 has no reason codes. Its clients have to resend the job, unless it can never be stored.
     """
     if not (is_refused_by_queue(error) if is_v5 else is_permanent_refusal(error, is_v5=False)):
         raise Unavailable(str(error)) from error

@@ -108,6 +108,13 @@ DELIVERY_SECONDS: Final = 5.0
     " an unsecured cluster serves them]",
 )
 @click.option(
+    "--mqtt-drop-rejected",
+    "mqtt_drops_rejected",
+    is_flag=True,
+    help="Acknowledge and drop unauthorized, oversized or invalid messages of clients before MQTT 5, instead"
+    " of closing the connection.",
+)
+@click.option(
     "--mqtt-on-demand",
     "mqtt_is_on_demand",
     is_flag=True,
