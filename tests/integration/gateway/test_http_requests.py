@@ -150,6 +150,15 @@ def test_the_json_of_a_webhook_is_stored_as_it_is(gateway: Gateway, topic: str, 
     assert stored(gateway, topic) == [event, event, "text", [1], [2], {"n": 3}]
 
 
+def test_values_are_stored_unchanged(gateway: Gateway, cluster, topic: str, to: str):
+    lines = [b'"1042"', b"null", b'{"base64": "WzFd"}', b'{"base64": "?"}', b"19.90", b'"\\u00fc"']
+    gateway.ok("POST", f"{to}?as=values", b"\r\n".join(lines), Content_Type="application/x-ndjson")
+    gateway.ok("POST", f"{to}?as=values", b"[%s]" % b", ".join(lines), Content_Type=JSON)
+    with cluster.sync_client() as client, client.consumer(topic, stop="end") as records:
+        assert [record.value for record in records] == 2 * lines
+    assert stored(gateway, topic) == 2 * list(map(json.loads, lines))
+
+
 def test_a_bad_line_is_named_and_nothing_is_stored(gateway: Gateway, topic: str, to: str):
     body = b'{"value": 1}\n\n{"value": 2}, {"value": 3}\n'
     assert "line 3" in gateway.call("POST", to, body, Content_Type="application/jsonl").error["message"]

@@ -119,10 +119,7 @@ def value_of(raw: msgspec.Raw, where: str = "value") -> tuple[bytes | None, bool
     the field in errors. Raises InvalidRequest.
     """
     data = bytes(raw)
-    try:
-        value = msgspec.json.decode(data)
-    except (ValueError, RecursionError) as error:
-        raise InvalidRequest(reason=f"{where}: {error}") from None
+    value = _decode_json(data, where)
     if isinstance(value, str):
         return _encode_utf8(value, where), False
     if value is None:
@@ -130,6 +127,20 @@ def value_of(raw: msgspec.Raw, where: str = "value") -> tuple[bytes | None, bool
     if isinstance(value, dict) and value.keys() == {"base64"}:
         return bytes_of(value, where), False
     return data, True
+
+
+def unchanged_value_of(raw: msgspec.Raw) -> tuple[bytes | None, bool]:
+    """Like `value_of`, but strings, null and {"base64": …} stay JSON too."""
+    data = bytes(raw)
+    _decode_json(data, "value")
+    return data, True
+
+
+def _decode_json(data: bytes, where: str) -> Any:
+    try:
+        return msgspec.json.decode(data)
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(reason=f"{where}: {error}") from None
 
 
 def bytes_of(text: object, where: str) -> bytes | None:

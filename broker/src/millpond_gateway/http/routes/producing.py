@@ -39,7 +39,15 @@ from millpond_gateway.http.operations import (
 )
 from millpond_gateway.http.requests import decode_json, parse_json
 from millpond_gateway.http.sending import Columns, RequestSender, Result, SendOptions, send_one
-from millpond_gateway.http.values import CONTENT_TYPE, Key, bytes_of, headers_of, utf8_column, value_of
+from millpond_gateway.http.values import (
+    CONTENT_TYPE,
+    Key,
+    bytes_of,
+    headers_of,
+    unchanged_value_of,
+    utf8_column,
+    value_of,
+)
 
 HEADERS_MAX: Final = 200_000
 """The limit for the headers of all messages of a request. Each is copied several times on its way."""
@@ -153,7 +161,8 @@ async def produce_many(gateway: Gateway, call: HttpCall) -> Results | Response:
     """Write one or many messages. All of them are on disk when this answers 200.
 
     The body is JSON or JSON Lines. A body of another type is the value of one message, as it is. So is any
-    body with `as=value`, such as the JSON of a webhook.
+    body with `as=value`, such as the JSON of a webhook. With `as=values`, each item or line is stored as
+    JSON, unchanged: a string keeps its quotes, and null is no tombstone.
 
     If some fail, the status is an error, and `results` tells what became of each.
 
@@ -181,8 +190,9 @@ async def produce_many(gateway: Gateway, call: HttpCall) -> Results | Response:
             sending = RequestSender(gateway, call.path.topic, _text_columns(messages), call.key)
             await sending.send_all({SendOptions(): range(len(messages))}, {})
         else:
+            convert = unchanged_value_of if call.query.meaning == "values" else value_of
             sending = await _send_messages(
-                gateway, call, messages, [value_of(each.value) for each in messages]
+                gateway, call, messages, [convert(each.value) for each in messages]
             )
     if (error := sending.error) is None:
         return Results(results=sending.results)
