@@ -78,6 +78,54 @@ def test_a_member_continues_after_a_trim_and_stops_at_expired_messages(
     assert finish_one_and_leave() == "later"
 
 
+def test_a_member_is_told_of_trimmed_messages_until_it_confirms(
+    gateway: Gateway, cluster: LocalCluster, topic: str
+):
+    for value in ("read", "trimmed", "trimmed", "kept", "last"):
+        send(gateway, topic, value)
+    member = join(gateway, topic)
+    earlier = gateway.ok("POST", f"{member}/poll", {"limit": 1, "wait": 30})
+    gateway.ok("POST", f"{member}/commit", {"done": earlier["done"]})
+    gateway.ok("DELETE", member)
+    with cluster.sync_client() as client:
+        client.admin.trim_topic(topic, before=3)
+    member = join(gateway, topic)
+    for done in ("", earlier["done"]):  # as if the first response was lost
+        polled = gateway.ok("POST", f"{member}/poll", {"limit": 1, "wait": 30, "done": done})
+        assert (polled["skipped"], polled["messages"][0]["value"]) == (2, "kept")
+    assert "skipped" not in gateway.ok("POST", f"{member}/poll", {"wait": 30, "done": polled["done"]})
+    gateway.ok("DELETE", member)
+
+
+def test_a_stream_reports_trimmed_messages_and_stops_at_expired_ones(
+    gateway: Gateway, cluster: LocalCluster, topic: str
+):
+    def resumed(last_id: str, count: int = 1, query: str = "") -> list[dict[str, str]]:
+        with open_stream(gateway, path + query, **{"Last-Event-ID": last_id}) as answer:
+            assert next_event(answer)["event"] == "start"
+            return [next_event(answer) for _ in range(count)]
+
+    path = f"/v1/topics/{topic}/stream"
+    for value in ("read", "trimmed", "trimmed"):
+        send(gateway, topic, value)
+    (read,) = resumed("")
+    with cluster.sync_client() as client:
+        client.admin.trim_topic(topic, before=3)
+    (gap,) = resumed(read["id"])
+    assert (gap["event"], json.loads(gap["data"])) == ("gap", {"skipped": 2})
+    send(gateway, topic, "kept")
+    (kept,) = resumed(gap["id"])
+    assert json.loads(kept["data"])["value"] == "kept"
+
+    send(gateway, topic, "expired")
+    expire_all(cluster.bootstrap, topic)
+    send(gateway, topic, "later")
+    (failure,) = resumed(kept["id"])
+    assert (failure["event"], json.loads(failure["data"])["code"]) == ("failure", "OFFSET_OUT_OF_RANGE")
+    gap, later = resumed(kept["id"], 2, "?on_gap=warn")
+    assert (json.loads(gap["data"]), json.loads(later["data"])["value"]) == ({"skipped": 1}, "later")
+
+
 def test_a_stream_has_all_priorities_and_continues_in_each(gateway: Gateway, topic: str):
     def read(answer, count: int) -> tuple[set[str], str]:
         events = [next_event(answer) for _ in range(count)]

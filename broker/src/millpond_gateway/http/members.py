@@ -79,6 +79,10 @@ class Member:
         """Records that the member has not confirmed: those of the last answer, and any that did not fit."""
         self.topic_marks: dict[str, int] = {}
         """The marks that the topics of those records had when they were read."""
+        self.skipped_confirmed = 0
+        """How many of the consumer's `records_skipped` the caller is known to have heard of."""
+        self.skipped_reported = "", 0
+        """The `done` of the latest response, and `records_skipped` at that time."""
         self.group: Final = subscription.group
         self.lock: Final = asyncio.Lock()
         self.heard_at = 0.0
@@ -91,6 +95,12 @@ def done_token_of(member: Member, polled: list[PolledRecord]) -> str:
     names = {key.topic for key in positions}
     marks = {name: mark for name, mark in member.topic_marks.items() if name in names}
     return encode_done(Done(marks, positions))
+
+
+def report_skipped(member: Member, done: str) -> int:
+    """Return the number of deleted records for a response. They are reported until its `done` comes back."""
+    member.skipped_reported = done, member.consumer.records_skipped
+    return member.consumer.records_skipped - member.skipped_confirmed
 
 
 class Members:
@@ -206,6 +216,9 @@ class Members:
         rest and raise CommitFenced.
         """
         decoded = decode_done(done)
+        reported_done, skipped = member.skipped_reported
+        if done == reported_done:
+            member.skipped_confirmed = skipped
         positions = await self._carried_over(decoded)
         if positions:
             await self._commit_positions(member, positions)

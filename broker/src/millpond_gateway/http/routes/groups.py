@@ -12,7 +12,7 @@ from millpond import TopicPartition
 from millpond.errors import InvalidRequest
 from millpond.gateways import view_of, with_priorities
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of
+from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of, report_skipped
 from millpond_gateway.http.operations import (
     Count,
     HttpCall,
@@ -76,11 +76,14 @@ class Poll(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     wait: Wait = 1.0
 
 
-class Polled(msgspec.Struct, kw_only=True):
+class Polled(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Messages, and the text that says that they are done."""
 
     messages: list[Message]
     done: str
+    skipped: Annotated[
+        int, msgspec.Meta(description="How many unread messages were trimmed or lost since the last `done`.")
+    ] = 0
 
 
 class Commit(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -176,7 +179,8 @@ async def poll(gateway: Gateway, call: HttpCall) -> Polled:
             is_gone=call.request.is_disconnected,
         )
         messages = await messages_of(gateway, [each.record for each in polled])
-        return Polled(messages=messages, done=done_token_of(member, polled))
+        done = done_token_of(member, polled)
+        return Polled(messages=messages, done=done, skipped=report_skipped(member, done))
 
 
 async def commit(gateway: Gateway, call: HttpCall) -> Membership:

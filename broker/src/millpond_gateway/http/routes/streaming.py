@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from copy import deepcopy
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from starlette.responses import Response
@@ -26,6 +26,7 @@ from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import HttpCall, Operation, Partition
 from millpond_gateway.http.positions import (
     EventId,
+    PolledRecord,
     Position,
     carrier_into,
     encode_event_id,
@@ -50,16 +51,21 @@ class Stream(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     start: Literal["beginning", "end"] = "beginning"
     partition: Partition | None = None
+    on_gap: Annotated[
+        Literal["warn", "raise"] | None,
+        msgspec.Meta(description="Whether to continue or to fail if unread messages were deleted."),
+    ] = None
 
 
 class _TopicSource:
     """Turns a topic's records into events. After `drop`, it resumes as a client does that connects again."""
 
-    def __init__(self, gateway: Gateway, client: Client, topic: TopicView, partition: int | None) -> None:
+    def __init__(self, gateway: Gateway, client: Client, topic: TopicView, wanted: Stream) -> None:
         self._gateway = gateway
         self._client = client
         self._topic = topic
-        self._partitions = None if partition is None else [partition]
+        self._partitions = None if wanted.partition is None else [wanted.partition]
+        self._on_gap = wanted.on_gap
         self._consumer: Consumer[bytes | None, bytes | None] | None = None
         self._ends: dict[TopicPartition, int] = {}
         """The ends of the partitions when the consumer was opened, until it has reached them."""
@@ -79,7 +85,7 @@ class _TopicSource:
             self._topic.name,
             partitions=self._partitions,
             start=start,
-            on_gap="warn",
+            on_gap=self._on_gap,
             buffer_bytes=BUFFER_BYTES,
         )
         self._ends = {}
@@ -127,12 +133,15 @@ class _TopicSource:
                 return b""
         # A stream must not spend its turn waiting for records that may not exist.
         wait_s = 0.0 if self.is_behind and not self._ends else POLL_SECONDS
+        skipped_before = consumer.records_skipped
         polled = await poll_with_positions(consumer, self._poll_size, wait_s)
         _check_not_deleted(self._client, self._topic)
+        skipped = consumer.records_skipped - skipped_before
+        gap = self._gap_event(consumer, skipped, polled) if skipped else b""
         if not polled:
             self._ends = {}  # the rest cannot be read now, as behind an open transaction
             self.is_behind = False
-            return b""
+            return gap
         self._forget_reached_ends(consumer)
         self.is_behind = bool(self._ends) or len(polled) == self._poll_size
         messages = await messages_of(self._gateway, [each.record for each in polled])
@@ -142,7 +151,15 @@ class _TopicSource:
             events.append(event(encode(message), event_id=encode_event_id(self.event_id)))
         piece = b"".join(events)
         self._poll_size = min(PIECE_BYTES * len(events) // len(piece), RECORDS_MAX) or 1
-        return piece
+        return gap + piece
+
+    def _gap_event(
+        self, consumer: Consumer[bytes | None, bytes | None], skipped: int, polled: list[PolledRecord]
+    ) -> bytes:
+        """Return the event for deleted records. It precedes `polled`, so its id must not pass those."""
+        for key in set(consumer.assignment) - {each.key for each in polled}:
+            self._move(key, position_of(consumer, key))
+        return event(encode({"skipped": skipped}), name=b"gap", event_id=encode_event_id(self.event_id))
 
     async def drop(self) -> None:
         """Close the consumer."""
@@ -157,6 +174,10 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
     """Stream the messages of a topic as server-sent events, each with its data as JSON.
 
     A message is an event without a name. The event `start` comes first, and has the id to resume from.
+
+    If unread messages were trimmed or lost, the event `gap` has their number in `skipped`. If retention has
+    deleted them, the stream ends with the event `failure` and OFFSET_OUT_OF_RANGE. With `on_gap=warn` both
+    are a `gap`, and with `on_gap=raise` both are a `failure`.
 
     If the topic is deleted, the stream ends with the event `failure`. If it is created again, a client that
     resumes reads it from its beginning, even with `start=end`. If a partition loses its last records, the
@@ -176,7 +197,7 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
         topic = await find_topic(client, call.path.topic)
         is_unrelated = carrier_into(topic, before.topic_mark).is_unrelated
         turn = await first_turn(call.request.app.state.streams, stack)
-        source = _TopicSource(gateway, client, topic, wanted.partition)
+        source = _TopicSource(gateway, client, topic, wanted)
         stack.push_async_callback(source.drop)
         if is_unrelated:
             await source.open("beginning", EventId(None, {}))
