@@ -502,13 +502,35 @@ async def test_strict_is_one_order_for_the_whole_queue(queues, queue):
 async def test_workers_with_made_up_ids_share_a_group_unless_theirs_exists(queues, queue, connection):
     await Device(queues, "sender").ok(f"$queue/{queue}", b"job")
     admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    workers = [Device(queues, f"mqttjs_0000000{number}") for number in (2, 3, 1)]
+    await workers[0].subscribe(f"$queue/{queue}")
     await admin.alter_queue(topic, "mqttjs_00000001", lease=30)
-    workers = [Device(queues, f"mqttjs_0000000{number}") for number in range(1, 4)]
-    for worker in workers:
-        await worker.subscribe(f"$queue/{queue}")
+    for worker in workers[1:]:
+        assert await worker.subscribe(f"$queue/{queue}") == Answer(ReasonCode.GRANTED_QOS_1)
     assert sorted(each.group for each in await admin.list_queues(topic)) == ["mqtt", "mqttjs_00000001"]
     for worker in workers:
         await worker.leave()
+
+
+@pytest.mark.parametrize("prefix", ["$queue", "$queue/dlq"])
+async def test_a_client_id_creates_only_the_first_group(queues, queue, prefix):
+    workers = [Device(queues, name) for name in ("payer1", "payer2", "mosq-visitor", "payer1-b")]
+    answers = await asyncio.gather(*(each.subscribe(f"{prefix}/{queue}") for each in workers[:2]))
+    answers += [await each.subscribe(f"{prefix}/{queue}") for each in workers[2:]]
+    assert [each.reason.is_failure for each in answers] == [False, True, True, False]
+    assert f"$share/GROUP/{prefix}/{queue}" in answers[1].text
+    assert not (await workers[1].subscribe(f"$share/audit/{prefix}/{queue}")).reason.is_failure
+    for worker in workers:
+        await worker.leave()
+
+
+async def test_client_ids_at_two_gateways_do_not_create_two_groups(queues, queue, connection):
+    async with WorkQueues(connection) as other:
+        workers = [Device(queues, "payer1"), Device(other, "payer2")]
+        answers = await asyncio.gather(*(each.subscribe(f"$queue/{queue}") for each in workers))
+        groups = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
+        assert len(groups) == sum(not each.reason.is_failure for each in answers) <= 1
+        await workers[0].leave()
 
 
 async def test_depth_holds_before_the_first_worker(queues, queue, connection):
@@ -541,8 +563,8 @@ async def test_an_abandoned_unnamed_group_does_not_fill_the_queue(queues, queue,
     worker, visitor = Device(queues, "mailer-1"), Device(queues, "mosq-visitor")
     await worker.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "depth": 5}))
     await admin.alter_queue(topic, "mqttjs_00000001", depth=5)
-    await worker.subscribe(f"$queue/{queue}")
-    await visitor.subscribe(f"$queue/{queue}")
+    await worker.subscribe(f"$share/mailer/$queue/{queue}")
+    await visitor.subscribe(f"$share/mqtt/$queue/{queue}")
     await visitor.leave()
     await until(lambda: are({"mailer": 5, "mqtt": None, "mqttjs_00000001": None}))
     for _ in range(10):
@@ -559,7 +581,7 @@ async def test_the_lease_takes_a_job_from_a_silent_worker_that_has_no_time_limit
     await silent.ok(f"$queue/{queue}", b"job")
     await slow.subscribe(f"$queue/{queue}", time_limit=600)
     held = await slow.next()
-    await silent.subscribe(f"$queue/{queue}")
+    await silent.subscribe(f"$share/silent/$queue/{queue}")
     assert [told(await silent.next())["attempt"] for _ in range(2)] == ["1", "2"]
     await slow.ok(f"$queue/{queue}/$ack", message_id=told(held)["message-id"])
     assert slow.inbox.empty()
@@ -735,7 +757,7 @@ async def test_apply_keeps_the_groups_that_workers_make_on_an_administrators_top
     await client.admin.create_topic(topic, partitions=1)
     await client.admin.alter_queue(topic, "by-hand")
     worker = Device(queues, "resizer-1")
-    await worker.subscribe(f"$queue/{queue}")
+    await worker.subscribe(f"$share/resizer/$queue/{queue}")
     await worker.leave()
     state = await fetch(client)
     assert [state.managers.is_of_mqtt(topic, group) for group in ("resizer", "by-hand")] == [True, False]

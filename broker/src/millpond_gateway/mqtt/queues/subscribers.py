@@ -8,11 +8,15 @@ else its client id up to the first `-`. A client id names no group if it is empt
 library (`mqttjs_1f2e3d4c`, `mosq-…`). Workers with such ids share the group `mqtt`, unless the queue already
 has a group named after that id. These groups, whose names nobody chose, must not fill a queue: while one has
 no workers and the queue has another group, its backlog does not count towards `depth`.
+
+Each group runs every job, and ids such as `payer1` and `payer2` are rarely meant that way. So a client id
+can create only a queue's first group.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from typing import Final
 from weakref import WeakValueDictionary
@@ -20,7 +24,7 @@ from weakref import WeakValueDictionary
 from millpond.errors import LeaseLost, MillpondError, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
-from millpond_gateway.mqtt.queues.answers import answer_of
+from millpond_gateway.mqtt.queues.answers import answer_of, invalid_request_answer
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Order, QueueAdmin
 from millpond_gateway.mqtt.queues.messages import BadProperty, parse_seconds
@@ -50,6 +54,8 @@ RETURN_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 1.0
 """How often the time limits of held and reserved messages are checked."""
 
+_log: Final = logging.getLogger("millpond")
+
 
 class Subscribers:
     """The subscriptions of a session pool's clients to queues and reports. `start` runs a background task."""
@@ -69,6 +75,8 @@ class Subscribers:
         self._listening: dict[Client, dict[str, asyncio.Task[None]]] = {}
         """For each client, the tasks that send it reports, by topic filter."""
         self._reports: WeakValueDictionary[tuple[str, Verb], Report] = WeakValueDictionary()
+        self._joining: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By topic, so that of two workers that start together, the second sees the group of the first."""
 
     # --- subscribing ----------------------------------------------------------------------------------
 
@@ -85,12 +93,20 @@ class Subscribers:
         terms = _subscription_options_of(client, subscription, address, properties)
         if (settings := await self._catalog.settings_of(topic)) is not None and settings.batch:
             terms = terms._replace(credit=min(settings.batch, client.receive_max or CREDIT_MAX))
-        if not terms.group:
+        is_named_by_id = not terms.group
+        if is_named_by_id:
             terms = terms._replace(group=await self._default_group(client, topic, is_dead=is_dead))
         # Dead letters are read by a group with another name. Under the name of a group that works on the
         # queue, the worker would get only the dead letters that are to be tried again.
         group = f"{terms.group}.dlq" if is_dead else terms.group
         place = SourceKey(topic, group, is_dead)
+        if is_named_by_id and place not in self._sources and (others := await self._rival_groups(place)):
+            text = (
+                f"the queue already has the group {min(others)}, so the new group {group} would run every job"
+                f" again; name the group by subscribing to $share/GROUP/{address.mqtt_topic}"
+            )
+            _log.warning("the subscription of MQTT client %r is rejected: %s", client.id, text)
+            return invalid_request_answer(text)
         granted = Answer(ReasonCode(terms.qos))
         before = self._find_active_subscriber(client, subscription.filter)
         if before is not None and before.source.place == place:
@@ -122,6 +138,29 @@ class Subscribers:
         if group == DEFAULT_GROUP or not is_made_up(client.id):
             return group
         return await self._maker.group_for_unnamed(topic, group, is_dead=is_dead)
+
+    async def _rival_groups(self, place: SourceKey) -> set[str]:
+        """Return the queue's other groups, unless this group exists. A queue's first group is created."""
+        admin = (await self._cluster.client()).admin
+        topic = f"{place.topic}.dlq" if place.is_dead else place.topic
+
+        async def groups() -> set[str]:
+            listed = set()
+            with suppress(UnknownTopic):
+                listed = {each.group for each in await admin.list_queues(topic)}
+            # Some groups exist only once their first worker has polled.
+            return listed | {
+                each.group for each in self._sources if each._replace(group=place.group) == place
+            }
+
+        async with self._joining.setdefault(topic, asyncio.Lock()):
+            if existing := await groups():
+                return set() if place.group in existing else existing
+            await self._ensure_queue_and_group(place)
+            if others := await groups() - {place.group}:  # another gateway has created one meanwhile
+                with suppress(MillpondError):
+                    await admin.delete_queue(topic, place.group)
+            return others
 
     async def _close_source(self, source: Source) -> None:
         await source.close()
