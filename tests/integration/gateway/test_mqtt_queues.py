@@ -21,7 +21,8 @@ from millpond.errors import BufferFull, Forbidden, InternalError
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
-from millpond_gateway.mqtt.queues import WorkQueues, reports, source, storing, subscriber, subscribers
+from millpond_gateway.mqtt.queues import WorkQueues, making, reports, source, storing, subscriber, subscribers
+from millpond_gateway.mqtt.queues.settings import TTL_SECONDS, UNTIL_FIRST_GROUP_MS, StoredSettings
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
 from tests.support.waiting import until
@@ -269,7 +270,7 @@ async def test_a_queue_made_over_mqtt_has_the_settings_that_are_documented(queue
     settings = found.settings
     assert settings.retries == (5, 10, 20, 40, 80, 160, 300, 300, 300), "ten attempts"
     assert (settings.order, settings.dead_letter) == ("key", True)
-    assert (settings.depth, settings.ttl, settings.lease) == (100_000, 168 * 3600, 30)
+    assert (settings.depth, settings.ttl, settings.lease) == (100_000, None, 30)
     assert len((await admin.describe_topic(topic)).partitions) == 10
     await worker.ok(f"$queue/{queue}", bytes(1 << 20))
     assert (await worker.send(f"$queue/{queue}", bytes(1_200_000))).reason is ReasonCode.QUOTA_EXCEEDED
@@ -317,10 +318,10 @@ async def test_a_bound_queue_has_only_an_explicit_depth(queues, queue, connectio
     if binds_later:
         await device.ok(f"$admin/queue/{queue}/config", json.dumps(binds))
     (group,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
-    assert group.settings.depth == given.get("depth")
+    assert (group.settings.depth, group.settings.ttl) == (given.get("depth"), TTL_SECONDS)
     await device.ok(f"$admin/queue/{queue}/config", json.dumps({"binds": []}))
     (group,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
-    assert group.settings.depth == 100_000
+    assert (group.settings.depth, group.settings.ttl) == (100_000, None)
     await device.leave()
 
 
@@ -341,9 +342,46 @@ async def test_an_older_gateways_bound_queue_loses_only_the_default_depth_and_on
         await until(lambda: queues._catalog.loaded_settings_of(topic).depth is None)
     assert await depths() == {"default": None, "explicit": 100_000}
     await admin.alter_queue(topic, "default", depth=100_000)
-    await queues._maker.upgrade_bound_queues()
+    await queues._maker.upgrade_defaults()
     assert await depths() == {"default": 100_000, "explicit": 100_000}
     await device.leave()
+
+
+async def retention_ms_of(admin, topic: str) -> int:
+    return int((await admin.describe_topic(topic)).config["retention_ms"])
+
+
+@pytest.mark.parametrize("is_over_mqtt", [True, False])
+async def test_retention_begins_only_with_the_first_group(queue, connection, monkeypatch, is_over_mqtt):
+    async def is_limited():
+        return await retention_ms_of(admin, topic) == 1000 * TTL_SECONDS
+
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    if not is_over_mqtt:
+        monkeypatch.setattr(making, "RETENTION_CHECK_SECONDS", 0.1)
+    async with WorkQueues(connection) as queues:
+        device = Device(queues, "mailer-1")
+        await device.ok(f"$queue/{queue}", b"job")
+        assert await retention_ms_of(admin, topic) == UNTIL_FIRST_GROUP_MS
+        await (device.subscribe(f"$queue/{queue}") if is_over_mqtt else admin.alter_queue(topic, "mailer"))
+        await until(is_limited)
+
+
+@pytest.mark.parametrize("has_groups", [True, False])
+async def test_an_older_gateways_queue_loses_only_the_default_ttl(queues, queue, connection, has_groups):
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    await admin.create_topic(topic, partitions=1, config={"retention_ms": round(1000 * TTL_SECONDS)})
+    await queues._catalog.wait_until_loaded()
+    await queues._catalog._table.set(f"+{topic}", StoredSettings(ttl=TTL_SECONDS))
+    await until(lambda: queues._catalog.loaded_settings_of(topic) is not None)
+    if has_groups:
+        await queues._maker.ensure_group(topic, "default")
+        await admin.alter_queue(topic, "explicit", ttl=TTL_SECONDS)
+    await queues._maker.upgrade_defaults()
+    ttls = {each.group: each.settings.ttl for each in await admin.list_queues(topic)}
+    assert ttls == ({"default": None, "explicit": TTL_SECONDS} if has_groups else {})
+    assert await retention_ms_of(admin, topic) == (1000 * TTL_SECONDS if has_groups else UNTIL_FIRST_GROUP_MS)
+    assert queues._catalog.loaded_settings_of(topic).ttl is None
 
 
 async def test_a_queue_that_cannot_be_made_binds_nothing(queues, queue):

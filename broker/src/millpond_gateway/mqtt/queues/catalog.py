@@ -243,10 +243,16 @@ class Catalog:
         """Whether any queue binds ordinary topics. It is also True until the table has been read."""
         return bool(self._bound) or not self._read.is_set()
 
-    async def bound_with_default_depth(self) -> list[str]:
-        """Return the topics of the bound queues that an older gateway has given the default depth."""
+    async def with_outdated_defaults(self) -> list[str]:
+        """Return the topics of the queues whose default `depth` or `ttl` comes from an older gateway."""
         await self._read.wait()
-        return [topic for topic, settings in self._settings.items() if settings.has_default_depth_with_binds]
+        topics = {key.removeprefix(FIRST_USE) for key in self._settings if " " not in key}
+        return [
+            topic
+            for topic in sorted(topics)
+            if (settings := self.loaded_settings_of(topic)) is not None
+            and (settings.has_default_depth_with_binds or settings.has_default_ttl_without_binds)
+        ]
 
     async def queue_topics_bound_to(self, topic: str) -> tuple[str, ...]:
         """Return the topics of the queues that bind an ordinary MQTT topic."""

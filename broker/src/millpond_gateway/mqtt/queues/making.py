@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from fnmatch import fnmatchcase
 from typing import Any, Final, Literal
@@ -32,6 +32,7 @@ from millpond_gateway.mqtt.queues.settings import (
     DEFAULTS,
     HIDDEN,
     SET_BY,
+    UNTIL_FIRST_GROUP_MS,
     Settings,
     parse_changes,
     touched_by,
@@ -41,6 +42,8 @@ from millpond_gateway.mqtt.queues.settings import (
 from millpond_gateway.shared.cluster import Cluster
 
 Order = Literal["none", "key", "strict"]
+RETENTION_CHECK_SECONDS: Final = 60.0
+"""How often queues without a group are checked for one. Workers of other protocols create groups too."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -80,7 +83,7 @@ class QueueAdmin:
 
     async def _create_topic(self, topic: str, settings: Settings) -> None:
         admin = (await self._cluster.client()).admin
-        config = settings.topic_config()
+        config = settings.topic_config(has_group=False)
         made = await admin.create_topic(
             topic, partitions=settings.partitions, config=config, exist_ok="unchecked"
         )
@@ -119,7 +122,28 @@ class QueueAdmin:
                 made = await admin.alter_queue(topic, group, **wanted | {"fair": None})
         except Forbidden:  # the cluster then creates the group for its first worker, with default settings
             return "none"
+        await self._limit_retention(topic)
         return made.settings.order
+
+    async def limit_retentions(self) -> None:
+        """Give queues their usual retention once they have a group, until cancelled."""
+        while True:
+            await asyncio.sleep(RETENTION_CHECK_SECONDS)
+            for topic in view_of(await self._cluster.client()).topics:
+                await self._limit_retention(topic)
+
+    async def _limit_retention(self, topic: str) -> None:
+        """Replace UNTIL_FIRST_GROUP_MS if the queue has a group or a `ttl` by now."""
+        settings = self._catalog.loaded_settings_of(topic)
+        if settings is not None and await self._has_retention(topic, UNTIL_FIRST_GROUP_MS):
+            with suppress(MillpondError):  # the next check tries again, perhaps with another credential
+                has_group = bool(await (await self._cluster.client()).admin.list_queues(topic))
+                if has_group or settings.ttl is not None:
+                    await self._configure_topic(topic, settings, {"ttl"}, has_group=has_group)
+
+    async def _has_retention(self, topic: str, retention_ms: int) -> bool:
+        found = view_of(await self._cluster.client()).topics.get(topic)
+        return found is not None and found.config.get("retention_ms") == str(retention_ms)
 
     async def group_for_unnamed(self, topic: str, group: str, *, is_dead: bool) -> str:
         """Return the group for a worker whose client id was made up by its library. That is the default
@@ -188,11 +212,11 @@ class QueueAdmin:
         async with making.lock:
             await self._configure(topic, changes)
 
-    async def upgrade_bound_queues(self) -> None:
-        """Remove the default depth that older gateways gave to bound queues. The catalog records the result,
-        so this happens once for each queue.
+    async def upgrade_defaults(self) -> None:
+        """Remove the default depth that older gateways gave to bound queues, and the default `ttl` that they
+        gave to the others. The catalog records the result, so this happens once for each queue.
         """
-        topics = await self._catalog.bound_with_default_depth()
+        topics = await self._catalog.with_outdated_defaults()
         while topics:
             topic = topics.pop(0)
             try:
@@ -204,7 +228,7 @@ class QueueAdmin:
                     topics.append(topic)
                     await asyncio.sleep(RETRY_SECONDS)
                 else:
-                    _log.warning("the queue %s keeps its depth: %s", topic, error)
+                    _log.warning("the queue %s keeps its defaults: %s", topic, error)
 
     async def _configure(self, topic: str, changes: dict[str, Any]) -> None:
         groups = await (await self._cluster.client()).admin.list_queues(topic)
@@ -248,7 +272,7 @@ class QueueAdmin:
         # Compare with the topic and the groups themselves, since other tools may have changed them. A setting
         # that already has the wanted value needs no right to change it.
         if changes.keys() & {"partitions", *SET_BY.values()}:
-            await self._configure_topic(topic, settings, changes)
+            await self._configure_topic(topic, settings, changes, has_group=bool(groups))
         wanted = {name: it for name, it in settings.group_settings().items() if name in touched_by(changes)}
         # Brokers hide a group's webhook from clients that may not change it. So whether the webhook stays the
         # same can be told only from the catalog.
@@ -257,45 +281,55 @@ class QueueAdmin:
             if differing := _differing(found, wanted):
                 with suppress(Forbidden) if differing <= same else nullcontext():
                     await admin.alter_queue(topic, found.group, **wanted)
-        if before is not None and "depth" not in changes and settings.depth != before.depth:
-            settings = await self._change_default_depth(topic, before, settings, groups)
+        for name in ("depth", "ttl"):
+            if (
+                before is not None
+                and name not in changes
+                and getattr(settings, name) != getattr(before, name)
+            ):
+                settings = await self._change_default(topic, name, before, settings, groups)
         stored = None if before is None else msgspec.structs.asdict(before)
         if (new := msgspec.structs.asdict(settings)) != stored:
-            implied = {name: new[name] for name in ("chosen", "depth") if name not in changes}
+            implied = {name: new[name] for name in ("chosen", "depth", "ttl") if name not in changes}
             is_same = stored is not None and stored | implied == new
             with suppress(Forbidden) if is_same else nullcontext():
                 await self._catalog.store(topic, settings, with_webhook=not HIDDEN.isdisjoint(changes))
 
-    async def _change_default_depth(
-        self, topic: str, before: Settings, settings: Settings, groups: Sequence[QueueListing]
+    async def _change_default(
+        self, topic: str, name: str, before: Settings, settings: Settings, groups: Sequence[QueueListing]
     ) -> Settings:
-        """Remove the default depth from the groups of a bound queue, or restore it for an unbound one. Return
-        the settings in effect: if this client may not change the groups, the depth stays.
+        """Give the groups the new default of `depth` or `ttl`, which depend on the bindings. Return the
+        settings in effect: if this client may not change the groups, the old value stays.
         """
         admin = (await self._cluster.client()).admin
+        old_value = getattr(before, name)
         try:
             for found in groups:
-                if not _has_gateway_defaults(found, before):
+                if not _has_gateway_default(found, before, name):
                     continue
-                if settings.depth is not None:
-                    await admin.alter_queue(topic, found.group, **settings.for_new_group("depth"))
-                elif not await self._has_cluster_default_depth(topic):
-                    await admin.alter_queue(topic, found.group, depth=None)
-                    _log.info(
-                        "removed the default depth of group %s on the bound queue %s", found.group, topic
-                    )
+                if getattr(settings, name) is not None:
+                    await admin.alter_queue(topic, found.group, **settings.for_new_group(name))
+                elif not await self._is_cluster_default(topic, name, old_value):
+                    removed: dict[str, Any] = {name: None}
+                    await admin.alter_queue(topic, found.group, **removed)
+                    _log.info("removed the default %s of group %s on the queue %s", name, found.group, topic)
+            old_retention_ms = before.topic_config(has_group=bool(groups))["retention_ms"]
+            if name == "ttl" and await self._has_retention(topic, old_retention_ms):
+                await self._configure_topic(topic, settings, {name}, has_group=bool(groups))
         except Forbidden as error:
-            _log.warning("the queue %s keeps its depth of %s: %s", topic, before.depth, error)
-            return msgspec.structs.replace(settings, depth=before.depth)
+            _log.warning("the queue %s keeps its %s of %s: %s", topic, name, old_value, error)
+            return msgspec.structs.replace(settings, **{name: old_value})
         return settings
 
-    async def _has_cluster_default_depth(self, topic: str) -> bool:
-        """Whether `millpond queue defaults` gives this topic's groups the same depth as the gateway does."""
+    async def _is_cluster_default(self, topic: str, name: str, value: object) -> bool:
+        """Whether `millpond queue defaults` gives this topic's groups this value of a setting."""
         defaults = await (await self._cluster.client()).admin.queue_defaults()
         patterns = [pattern for pattern in defaults if fnmatchcase(topic, pattern)]
-        return bool(patterns) and defaults[max(patterns, key=len)].depth == DEFAULTS.depth
+        return bool(patterns) and getattr(defaults[max(patterns, key=len)], name) == value
 
-    async def _configure_topic(self, topic: str, settings: Settings, changes: dict[str, Any]) -> None:
+    async def _configure_topic(
+        self, topic: str, settings: Settings, changes: Container[str], *, has_group: bool
+    ) -> None:
         """Apply `changes` to the queue's topic. Its other settings stay, since other tools may
         have set them.
         """
@@ -303,7 +337,7 @@ class QueueAdmin:
         found = await admin.describe_topic(topic)
         config = {
             key: value
-            for key, value in settings.topic_config().items()
+            for key, value in settings.topic_config(has_group=has_group).items()
             if SET_BY[key] in changes and str(found.config.get(key)) != str(value)
         }
         grows = "partitions" in changes and settings.partitions != len(found.partitions)
@@ -327,12 +361,15 @@ class QueueAdmin:
             raise ValueError(f"dead_letter_topic: {chosen} belongs to the queue {owner or named}")
 
 
-def _has_gateway_defaults(group: QueueListing, stored: Settings) -> bool:
-    """Whether a group has its depth from a gateway. Brokers do not record who set a value, but a group that a
-    gateway created also has the catalog's retries and TTL, of which an operator may have changed one.
+def _has_gateway_default(group: QueueListing, stored: Settings, name: str) -> bool:
+    """Whether a group has its depth or TTL from a gateway. Brokers do not record who set a value, but a group
+    that a gateway created also has the catalog's other defaults, of which an operator may have changed one.
     """
     differing = _differing(group, stored.group_settings())
-    return "depth" not in differing and not differing >= {"retries", "ttl"}
+    others = {"retries", "ttl", "depth"} - {name}
+    # Every group has the values that are None, whoever created it.
+    evidence = {each for each in others if getattr(stored, each) is not None}
+    return name not in differing and not differing >= evidence
 
 
 def _in_effect(

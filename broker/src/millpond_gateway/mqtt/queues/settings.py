@@ -22,6 +22,11 @@ from millpond_gateway.shared.queue_settings import JSON_TYPES
 RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 """The default retry delays in seconds, for ten attempts: doubling each time, up to five minutes."""
 TTL_SECONDS: Final = 168 * 3600.0
+"""The default `ttl` of a queue with bindings, and the retention of finished jobs without a `ttl`."""
+UNTIL_FIRST_GROUP_MS: Final = 36_500 * 86_400_000
+"""The retention of a queue without a `ttl`, until a group protects its unfinished jobs. It is a century
+rather than -1, so that an operator's own setting is never mistaken for it.
+"""
 SECONDS_MAX: Final = 366 * 86_400.0
 TIME_LIMIT_SECONDS_MIN: Final = 0.001
 HEADERS_BYTES: Final = 64 << 10
@@ -84,7 +89,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How many unsettled jobs a worker is given, unless its Receive Maximum is lower."""
     depth: Count | None = 100_000
     """With `binds`, the default is None: one stopped group would make all groups lose messages."""
-    ttl: Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)] | None = TTL_SECONDS
+    ttl: Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)] | None = None
+    """With `binds`, the default is TTL_SECONDS, since no depth bounds the backlog."""
     lease: Annotated[float, msgspec.Meta(ge=1, le=SECONDS_MAX)] = 30.0
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
     binds: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
@@ -116,6 +122,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Whether the queue has bindings, and still the default depth of a queue without them."""
         return bool(self.binds) and "depth" not in self.chosen and self.depth == DEFAULTS.depth
 
+    @property
+    def has_default_ttl_without_binds(self) -> bool:
+        """Whether the queue has no bindings, and still the default `ttl` of a queue with them."""
+        return not self.binds and "ttl" not in self.chosen and self.ttl == TTL_SECONDS
+
     def sealed(self, topic: str) -> Settings:
         """Return a copy that has digests in place of the HIDDEN settings."""
         values = msgspec.structs.asdict(self.hidden)
@@ -141,6 +152,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         usual = DEFAULTS.group_settings()
         if self.binds and self.depth is None:
             usual["depth"] = None
+        if self.ttl == TTL_SECONDS:
+            usual["ttl"] = TTL_SECONDS
         chosen = {name: it for name, it in values.items() if name in self.chosen or it != usual.get(name)}
         return chosen | {"fallbacks": values}
 
@@ -165,9 +178,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             found.append(delay)
         return found
 
-    def topic_config(self) -> dict[str, int]:
+    def topic_config(self, *, has_group: bool) -> dict[str, int]:
         """Return the settings of the queue's topic, which retains messages only as long as their TTL."""
         retention_ms = max(1, round(1000 * (self.ttl or TTL_SECONDS)))
+        if self.ttl is None and not has_group:
+            retention_ms = UNTIL_FIRST_GROUP_MS
         return {"record_bytes_max": self.message_bytes + HEADERS_BYTES, "retention_ms": retention_ms}
 
 
@@ -236,6 +251,21 @@ def _more_in(changes: Mapping[str, Any]) -> dict[str, Any]:
     return more
 
 
+def _with_defaults_for_binds(settings: Settings, *, was_bound: bool) -> Settings:
+    """Return the settings with the default `depth` and `ttl` that suit their bindings."""
+    is_bound = bool(settings.binds)
+    changes: dict[str, Any] = {}
+    if settings.has_default_depth_with_binds:
+        changes["depth"] = None
+    elif was_bound and not is_bound and settings.depth is None and "depth" not in settings.chosen:
+        changes["depth"] = DEFAULTS.depth
+    if settings.has_default_ttl_without_binds:
+        changes["ttl"] = None
+    elif is_bound and not was_bound and settings.ttl is None and "ttl" not in settings.chosen:
+        changes["ttl"] = TTL_SECONDS
+    return msgspec.structs.replace(settings, **changes)
+
+
 def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     """Return a validated copy of the settings with these changes. Raises ValueError, which names the
     setting.
@@ -244,10 +274,7 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     fields = {name: value for name, value in changes.items() if name not in more}
     fields |= {"more": settings.more | more, "chosen": settings.chosen | touched_by(changes)}
     made = msgspec.convert(msgspec.to_builtins(settings) | fields, Settings)
-    if made.has_default_depth_with_binds:
-        made = msgspec.structs.replace(made, depth=None)
-    elif settings.binds and not made.binds and made.depth is None and "depth" not in made.chosen:
-        made = msgspec.structs.replace(made, depth=DEFAULTS.depth)
+    made = _with_defaults_for_binds(made, was_bound=bool(settings.binds))
     if made.more.get("fair") and made.order != "none":
         raise ValueError('fair: a queue with fair turns needs the order "none"')
     count = made.retries

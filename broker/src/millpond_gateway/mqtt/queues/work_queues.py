@@ -74,7 +74,8 @@ class WorkQueues:
         await self._tasks.__aenter__()
         self._running = [
             self._start_task(self._catalog.run(), "mqtt-queues"),
-            self._start_task(self._maker.upgrade_bound_queues(), "mqtt-upgrade"),
+            self._start_task(self._maker.upgrade_defaults(), "mqtt-upgrade"),
+            self._start_task(self._maker.limit_retentions(), "mqtt-retention"),
             self._start_task(self._subscribers.enforce_time_limits(), "mqtt-subscribers"),
         ]
         return self
