@@ -75,6 +75,7 @@ from millpond.wire.names import is_reserved_name
 from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, lineage_of, topic_mark_of
 from millpond.wire.positions import CUT, positions_in
 from millpond.wire.record import Headers, TopicPartition
+from millpond.wire.replies import is_built_in
 from millpond.wire.uptime import Span, Uptime
 
 if TYPE_CHECKING:
@@ -145,6 +146,7 @@ __all__ = [
     "fault_tolerance",
     "find_topic",
     "group_delegate",
+    "is_built_in",
     "is_hole",
     "is_ordinary",
     "is_reserved_name",

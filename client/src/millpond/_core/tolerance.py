@@ -13,9 +13,8 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import BrokerView, TopicView
 from millpond._core.wording import counted, listed
 from millpond.wire.as_dict import AsDict
-from millpond.wire.companions import BUILT_IN_TOPICS
 from millpond.wire.names import is_reserved_name
-from millpond.wire.replies import without_principal
+from millpond.wire.replies import is_built_in
 
 REDUNDANT_COUNT: Final = 3
 """The fewest brokers, voters or replicas of which a majority remains after one failure."""
@@ -64,7 +63,7 @@ def _replica_count(topic: TopicView) -> int:
 
 def _is_transient(topic: TopicView) -> bool:
     """Whether it is one of the built-in topics for replies, traces and live MQTT messages."""
-    return without_principal(topic.name) in BUILT_IN_TOPICS and topic.config.get("flush") == "interval"
+    return is_built_in(topic.name) and topic.config.get("flush") == "interval"
 
 
 _WEAK_SETTINGS: Final = (

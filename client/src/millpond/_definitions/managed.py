@@ -10,9 +10,8 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from millpond.tasks.backends.names import app_in, app_of_queue
-from millpond.wire.companions import BUILT_IN_TOPICS
 from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
-from millpond.wire.replies import without_principal
+from millpond.wire.replies import is_built_in
 from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
 
@@ -60,7 +59,7 @@ class Managers:
                 return self.of(owner) or f"the topic {owner}"
             if name in self._of_mqtt:
                 return "the MQTT gateway"
-        if not BUILT_IN_TOPICS.isdisjoint(map(without_principal, (name, own))):
+        if is_built_in(name) or is_built_in(own):
             return "gateways and clients"
         if app := app_in(name) or app_of_queue(name) or app_in(own) or app_of_queue(own):
             return f"the app {app}"

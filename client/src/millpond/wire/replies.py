@@ -10,7 +10,7 @@ import re
 from hashlib import sha256
 from typing import Final
 
-from millpond.wire.companions import REPLIES
+from millpond.wire.companions import BUILT_IN_TOPICS, REPLIES
 
 OWN_PARTITIONS: Final = 2
 """The partitions of a principal's reply topic. They are few, since a cluster may have many principals."""
@@ -32,3 +32,8 @@ def replies_of(principal: str, shared: str = REPLIES) -> str:
 def without_principal(topic: str) -> str:
     """Return REPLIES for a principal's reply topic, with the same tenant. Other names are unchanged."""
     return own[1] if (own := _OWN.fullmatch(topic)) else topic
+
+
+def is_built_in(topic: str) -> bool:
+    """Whether the SDK or a gateway creates this topic for itself."""
+    return without_principal(topic) in BUILT_IN_TOPICS

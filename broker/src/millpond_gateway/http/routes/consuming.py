@@ -10,7 +10,7 @@ import msgspec
 
 from millpond import TopicPartition
 from millpond.errors import InvalidRequest
-from millpond.gateways import BUILT_IN_TOPICS
+from millpond.gateways import is_built_in
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     Count,
@@ -89,7 +89,7 @@ def _main_topic_names(topics: Iterable[str]) -> list[str]:
         owner, _, kind = name.rpartition(".")
         return kind in kinds and owner in names
 
-    return sorted(name for name in names - BUILT_IN_TOPICS if not is_companion(name))
+    return sorted(name for name in names if not (is_built_in(name) or is_companion(name)))
 
 
 async def read(gateway: Gateway, call: HttpCall) -> Messages:

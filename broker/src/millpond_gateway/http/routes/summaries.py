@@ -10,7 +10,7 @@ import msgspec
 
 from millpond.admin.activity import GroupFigures, QueueFailures, QueueFigures, TopicFigures
 from millpond.errors import UnknownSchema
-from millpond.gateways import BUILT_IN_TOPICS
+from millpond.gateways import is_built_in
 from millpond.tasks import app_in, app_of_queue
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
@@ -130,7 +130,7 @@ class SubjectSummaries(msgspec.Struct, kw_only=True):
 def _is_main(topic: TopicFigures) -> bool:
     """Whether a topic is one that users write to and read themselves."""
     is_of_app = app_in(topic.name) is not None or app_of_queue(topic.name) is not None
-    return topic.owner == topic.name and topic.name not in BUILT_IN_TOPICS and not is_of_app
+    return topic.owner == topic.name and not is_built_in(topic.name) and not is_of_app
 
 
 async def summarize_topics(gateway: Gateway, call: HttpCall) -> TopicSummaries:

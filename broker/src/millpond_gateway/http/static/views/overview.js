@@ -26,7 +26,7 @@ function Text({ item }) {
   const cause = causeOf(item) ?? (item.effects.length > 0 && causeOf(item.effects[0])); // a sum is worded after its largest part
   return cause ? html`<a href=${cause}>${item.text}</a>` : item.text;
 }
-const keyOf = (item) => JSON.stringify([item.kind, item.severity, item.topic, item.group, item.task, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause]);
+const keyOf = (item) => JSON.stringify([item.kind, item.severity, item.topic, item.group, item.task, item.broker, ["broker_trouble", "writes_refused"].includes(item.kind) && item.cause, item.kind === "device_rejected" && item.text]);
 
 // A broker's text is bounded and ends with its advice, so it is not cut off.
 const Cause = ({ item }) => item.kind === "broker_trouble" ? html`<span class="whole">${item.cause}</span>` : item.cause;
