@@ -113,7 +113,10 @@ class SimFiles:
         except NotADirectoryError:
             return False
 
-    def make_directory(self, path: Path) -> None:
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        """This disk has no permissions."""
+
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
         self._enter(changes=True)
         if self._lookup(path) is not None:
             raise _error(errno.EEXIST, path)

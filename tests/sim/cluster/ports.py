@@ -43,8 +43,11 @@ class ProcessFiles:
     def exists(self, path: Path) -> bool:
         return self._alive().exists(path)
 
-    def make_directory(self, path: Path) -> None:
-        self._alive().make_directory(path)
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        self._alive().copy_permissions(source, target)
+
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
+        self._alive().make_directory(path, mode)
 
     def rename(self, source: Path, target: Path) -> None:
         self._alive().rename(source, target)

@@ -77,7 +77,7 @@ class DataDirectory:
     @classmethod
     def open(cls, files: Files, path: Path, *, role: str, new_id: str) -> DataDirectory:
         """Lock the directory and check its identity. An empty or missing directory is initialized with
-        `new_id`.
+        `new_id`. A missing one is created private to its owner; an existing one keeps its permissions.
 
         `role` is the kind of program that owns the directory ("embedded" or "broker"); a directory with
         another role is refused. Raises DirectoryInUse, NotADataDirectory (foreign files, another role, a
@@ -86,7 +86,7 @@ class DataDirectory:
         """
         _check_before_locking(files, path)
         if not files.exists(path):
-            files.make_directory(path)
+            files.make_directory(path, 0o700)
             files.sync_directory(path.parent)
         try:
             lock = files.lock(path / LOCK)

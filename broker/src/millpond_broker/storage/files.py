@@ -128,8 +128,11 @@ class Files(Protocol):
     def exists(self, path: Path) -> bool:
         """Whether the path exists."""
 
-    def make_directory(self, path: Path) -> None:
-        """Create one directory. Durable after `sync_directory` of its parent."""
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
+        """Create one directory, with `mode` less the umask. Durable after `sync_directory` of its parent."""
+
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        """Give `target` the group and the mode of `source`, if this process may. It may not be durable."""
 
     def rename(self, source: Path, target: Path) -> None:
         """Replace `target` by `source` atomically. Durable after `sync_directory` of the parent."""
@@ -390,8 +393,13 @@ class OsFiles:
     def exists(self, path: Path) -> bool:
         return path.exists()
 
-    def make_directory(self, path: Path) -> None:
-        path.mkdir()
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
+        path.mkdir(mode)
+
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        with suppress(PermissionError):  # the mode must not apply to another group
+            os.chown(target, -1, source.stat().st_gid)
+            shutil.copymode(source, target)
 
     def rename(self, source: Path, target: Path) -> None:
         with self._freed_in_steps(target):

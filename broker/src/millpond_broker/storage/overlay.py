@@ -76,7 +76,10 @@ class Overlay:
 
     exists = _has
 
-    def make_directory(self, path: Path) -> None:
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        pass  # an overlay has no permissions
+
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
         self._create(path)
         self._new_directories.add(path)
 

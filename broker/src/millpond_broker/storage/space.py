@@ -90,9 +90,12 @@ class WatchedFiles:
     def exists(self, path: Path) -> bool:
         return self._files.exists(path)
 
-    def make_directory(self, path: Path) -> None:
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        self._files.copy_permissions(source, target)
+
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
         with self.noticing(path):
-            self._files.make_directory(path)
+            self._files.make_directory(path, mode)
 
     def rename(self, source: Path, target: Path) -> None:
         with self.noticing(target):

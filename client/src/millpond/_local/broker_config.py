@@ -87,6 +87,7 @@ def write_configs(
         known = _peer_addresses(homes) if count > 1 else {}
         chosen = enumerate(free_addresses(count), 1)
         addresses = [own._replace(peer=known.get(number, own.peer)) for number, own in chosen]
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     together: dict[str, Any] = {}
     if count > 1:
         secret = directory / SECRET
@@ -96,7 +97,7 @@ def write_configs(
             "cluster.secret_file": str(secret),
         }
     for number, (home, where) in enumerate(zip(homes, addresses, strict=True), 1):
-        home.mkdir(parents=True, exist_ok=True)
+        home.mkdir(exist_ok=True)
         own = {
             "broker.id": number,
             "broker.data_dir": str(home / "data"),
@@ -114,7 +115,6 @@ def free_addresses(count: int) -> list[Addresses]:
 
 
 def _create_secret_if_missing(path: Path) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
     # An empty file was left by a start that was killed while it wrote the secret. No broker has used it.
     if not path.exists() or not path.stat().st_size:
         write_whole(path, secrets.token_hex(), 0o600)

@@ -95,7 +95,7 @@ class Authority:
         self.certificate: Final = directory / f"{CA}.crt"
         self.for_browsers: Final = directory / f"{FOR_BROWSERS}.crt"
         if not self.certificate.exists():
-            directory.mkdir(parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             for path in (self.for_browsers, self.certificate) if scopes else (self.certificate,):
                 self._write_authority(path, scopes, dt.timedelta(days=CA_DAYS))
         self._own = _read_certificate(self.certificate)

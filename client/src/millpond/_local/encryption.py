@@ -21,6 +21,7 @@ def set_up_tls(directory: Path) -> dict[str, str]:
     # The import takes a quarter of a second, which only encrypted clusters should pay.
     from millpond._local.certificates import Authority  # noqa: PLC0415 - see above
 
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority = Authority(directory.absolute() / CERTIFICATES)
     own = authority.broker([BROKER])
     return {

@@ -89,6 +89,7 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
         _BackupWriter(files, directory, Commits(group_commit), taken).run(source)
     if is_first:
         if is_there:
+            files.copy_permissions(to, path)
             files.remove_directory(to)
         files.rename(path, to)
         files.sync_directory(to.parent)

@@ -138,9 +138,12 @@ class TapFiles:
     def exists(self, path: Path) -> bool:
         return self.inner.exists(path)
 
-    def make_directory(self, path: Path) -> None:
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        self.inner.copy_permissions(source, target)
+
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
         self.change("make_directory", path.name)
-        self.inner.make_directory(path)
+        self.inner.make_directory(path, mode)
 
     def rename(self, source: Path, target: Path) -> None:
         self.change("rename", target.name)

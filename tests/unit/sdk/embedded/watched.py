@@ -46,9 +46,12 @@ class WatchedFiles:
     def exists(self, path: Path) -> bool:
         return self.inner.exists(path)
 
-    def make_directory(self, path: Path) -> None:
+    def copy_permissions(self, source: Path, target: Path) -> None:
+        self.inner.copy_permissions(source, target)
+
+    def make_directory(self, path: Path, mode: int = 0o777) -> None:
         self.before("make_directory", path)
-        self.inner.make_directory(path)
+        self.inner.make_directory(path, mode)
 
     def rename(self, source: Path, target: Path) -> None:
         self.before("rename", target)

@@ -43,7 +43,7 @@ def persistent_directory(directory: Path, check: Callable[[], object]) -> Iterat
     check()
     with contextlib.suppress(FileExistsError):
         # Another process may create it at the same time; the lock decides.
-        directory.mkdir(parents=True)
+        directory.mkdir(mode=0o700, parents=True)
         # Keeps the directory out of a surrounding git repository.
         (directory / ".gitignore").write_text("*\n", encoding="ascii")
         sync_directory(directory.parent)

@@ -129,7 +129,7 @@ class SharedDirectory(RealPort):
         async with self._taking:
             if self._holder is None and self._loop.time() >= self._abstains_until:
                 try:
-                    self._path.mkdir(parents=True, exist_ok=True)
+                    self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
                     with suppress(DirectoryInUse):
                         self._holder = await _Holder.opened(self._path, self._hand_over)
                 except OSError as error:
