@@ -72,6 +72,8 @@ class ServedCopy:
     """Partitions of users' topics that the directory does not have."""
     doubts: list[tuple[str, str]]
     """What else may be missing, as pairs of a topic (empty for all topics) and a sentence."""
+    is_secured: bool
+    """Whether the original directory has an admin token file, which only a secured broker writes."""
 
 
 @contextmanager
@@ -127,7 +129,10 @@ async def served_copy(
                     ("", "some committed transactions could not be finished, and are there in part")
                 )
             token = await disk.run((copy / admin_token.FILE).read_text)
-            yield ServedCopy(address=address, token=token.strip(), absent=absent, doubts=doubts)
+            is_secured = await disk.run((path / admin_token.FILE).exists)
+            yield ServedCopy(
+                address=address, token=token.strip(), absent=absent, doubts=doubts, is_secured=is_secured
+            )
 
 
 # --- the copy ---------------------------------------------------------------------------------------------

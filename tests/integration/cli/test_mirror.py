@@ -76,18 +76,25 @@ def test_the_question_of_reset_names_who_uses_the_cluster() -> None:
         assert re.search("in use by the member .+ of readers, at ", said)
 
 
-def test_each_command_warns_of_an_open_standby_of_a_secured_source(tmp_path: Path) -> None:
+def test_an_open_cluster_gets_no_copy_of_a_secured_one(tmp_path: Path) -> None:
     with LocalCluster(secure=True, config={"security.required": True}) as first, LocalCluster() as second:
-        west = Cli(second.bootstrap)
-        (tmp_path / "token").write_text(first.admin_token)
-        words = ("--from", first.bootstrap, "--from-ca", first.ca, "--from-token-file", f"{tmp_path}/token")
-        with mirroring(west, *words) as process:
-            assert b"security.required" in process.stderr.readline()
-            assert b" follows " in process.stdout.readline()
-        assert "security.required" in west.json("cluster", "status")[0]["warning"]
-        for command in ("mirror status", "cluster status", "mirror promote --dry-run", "mirror promote"):
-            done = west.run(*command.split())
-            assert b"warning: the source requires credentials" in done.stdout + done.stderr
+        west, token, backups = Cli(second.bootstrap), f"{tmp_path}/token", f"{tmp_path}/backups"
+        Path(token).write_text(first.admin_token)
+        with first.sync_client() as client:
+            client.admin.create_topic("salaries")
+        words = ("--from", first.bootstrap, "--from-ca", first.ca, "--from-token-file", token)
+        assert "security.required" in west.refusal("mirror", "run", *words, status=4)
+        assert west.json("mirror", "status")[0]["role"] == "primary"
+
+        Cli(first.bootstrap).run("backup", backups, "--ca", first.ca, "--token-file", token)
+        for options in ((), ("--topic", "salaries", "--as", "copy"), ("--rights",)):
+            assert "security.required" in west.refusal("restore", backups, *options)
+        assert b"security.required" in west.run("restore", backups, "--dry-run").stderr
+
+        first.stop(0)
+        west.run("backup", f"{tmp_path}/stopped", "--data-dir", str(first.data_dir / "broker-1" / "data"))
+        assert "security.required" in west.refusal("restore", f"{tmp_path}/stopped")
+        assert west.json("topic", "list") == []
 
 
 def test_a_mirror_waits_for_clusters_that_are_down_until_it_is_ended() -> None:

@@ -10,11 +10,15 @@ import pytest
 
 import millpond
 from millpond import mirror
+from millpond._transport.backup.standby import read_role, set_role
 from millpond.errors import ClusterReadOnly, InvalidConfig, InvalidRequest, StorageFull, Unauthenticated
 from millpond.mirror import _promoting
+from millpond.mirror._rights import follow_rights
+from millpond.mirror._roles import acting, is_final
+from millpond.mirror._staging import Staging
 from tests.integration.mirror.pair import Pair, running, send, served_pair, topics, values
 from tests.integration.security.secured import secured
-from tests.support.waiting import until
+from tests.support.served_broker import serving
 
 
 async def refusal_of(pair):
@@ -165,12 +169,23 @@ async def test_both_administrators_tokens_work_in_the_standby_and_are_revoked_ap
                 await client.admin.list_tokens()
 
 
-async def test_an_open_standby_of_a_secured_source_is_a_warning(pair, tmp_path, caplog):
-    async def is_warned():
-        return "security.required" in (await mirror.status(pair.standby)).warning
-
-    async with secured(tmp_path / "secured") as source, running(source.admin, pair.standby):
-        await until(is_warned)
-    assert "security.required" in caplog.text
-    for dry_run in (True, False):
-        assert "security.required" in (await mirror.promote(pair.standby, dry_run=dry_run)).warning
+async def test_a_mirror_stops_once_only_its_source_is_secured(tmp_path):
+    async with serving(tmp_path / "standby") as served, millpond.connect(served.address) as standby:
+        async with serving(tmp_path / "source") as opened, millpond.connect(opened.address) as source:
+            await source.admin.create_topic("salaries")
+            async with running(source, standby):
+                pass
+        async with secured(tmp_path / "source") as source:
+            with pytest.raises(InvalidRequest, match=r"security\.required"):
+                await mirror.run(source.admin, standby)
+            with pytest.raises(InvalidRequest, match=r"security\.required"):
+                await mirror.promote(standby, drain_source=source.admin)
+            with acting(standby):  # what a running mirror does every few seconds
+                await set_role(standby.connection, await read_role(standby.connection))
+                staging = Staging(standby.connection)
+                await staging.load()
+                with pytest.raises(InvalidRequest) as raised:
+                    await follow_rights(source.admin.connection, standby.connection, staging)
+            assert is_final(raised.value)
+            assert (await mirror.status(source.admin)).role == "primary"
+        assert (await mirror.status(standby)).warning == raised.value.reason

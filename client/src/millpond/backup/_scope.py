@@ -46,6 +46,8 @@ class Stopped:
     """Partitions that are not in the directory."""
     doubts: Sequence[tuple[str, str]] = ()
     """Other data that may be missing, as `(topic, description)` pairs. An empty topic means all topics."""
+    is_secured: bool = False
+    """Whether the stopped broker required credentials. The temporary one always does."""
 
 
 class Scope:

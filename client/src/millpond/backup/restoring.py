@@ -18,7 +18,7 @@ from crc32c import crc32c
 
 from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
-from millpond._core.backup.rights import HAS_WITHDRAWALS, RIGHTS, absent, without_moved
+from millpond._core.backup.rights import HAS_WITHDRAWALS, IS_SECURED, RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._core.backup.succession import candidates, continues, left_behind
 from millpond._transport.admin import topics as admin
@@ -26,6 +26,7 @@ from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
 from millpond._transport.backup.calls import read_metadata, topic_of
+from millpond._transport.backup.standby import own_name
 from millpond.backup import _replacing as replacing
 from millpond.backup._beginnings import restore_beginnings
 from millpond.backup._concurrency import run_bounded
@@ -132,7 +133,8 @@ async def restore(
     Raises:
         TopicExists: A topic exists and cannot be replaced.
         InvalidRequest: Existing topics cannot be replaced, a schema ID conflicts, `snapshot` is needed to
-            choose between clusters, or `as_name` is passed without exactly one topic.
+            choose between clusters, `as_name` is passed without exactly one topic, or the snapshot is of a
+            secured cluster and this one does not require credentials.
         GroupNotEmpty: A group to be restored has members.
         UnknownTopic: One of `topics` is not in the snapshot.
         NotADataDirectory: The store has no snapshots, or none with the given ID.
@@ -187,7 +189,8 @@ async def restore_rights(
         dry_run: Only list what would be added.
 
     Raises:
-        InvalidRequest: The store has snapshots of several unrelated clusters, and `snapshot` is `None`.
+        InvalidRequest: The store has snapshots of several unrelated clusters, and `snapshot` is `None`; or
+            the snapshot is of a secured cluster and this one does not require credentials.
         NotADataDirectory: The store has no snapshots, or none with the given ID.
         CorruptBatch: The backup is damaged.
         UnsupportedFormat: The backup was written by a later version.
@@ -195,6 +198,7 @@ async def restore_rights(
     """
     found = await _require_snapshot_ids(store, snapshot)
     chosen, notes = await _last_snapshot_with_topics(store, [snapshot] if snapshot else found, ())
+    await _check_secured(client, chosen)
     connection = client.connection
     present = await read_metadata(connection, connection.deadline(None))
     rights, moved = without_moved(chosen.requests, present.requests)
@@ -206,6 +210,16 @@ async def restore_rights(
         refused = {*absent(rights, present.requests, _now_ms())}
         added = [name for name in added if name not in refused]
     return RestoredRights(id=chosen.id, added=tuple(added), notes=tuple(notes))
+
+
+async def _check_secured(client: Client, snapshot: Snapshot) -> None:
+    """Raise InvalidRequest if the cluster would give everybody the data of a secured one."""
+    if snapshot.requests.get(IS_SECURED) and await own_name(client.connection) is None:
+        raise InvalidRequest(
+            reason=f"snapshot {snapshot.id} is of a cluster that requires credentials, but this one does not,"
+            " so anyone could read the data. Set security.required in its brokers, or start it with"
+            " `millpond up --secure`"
+        )
 
 
 async def _require_snapshot_ids(store: Store, snapshot: str | None) -> list[str]:
@@ -364,6 +378,7 @@ class _RestoreRun:
         queues = [each for each in snapshot.queues if each.topic in self._topics]
         is_filled = self._are_topics_filled()
         try:
+            await _check_secured(self._client, snapshot)
             if not is_filled:
                 await self._check_topics(is_dry=is_dry)
                 await self._check_groups(positions)

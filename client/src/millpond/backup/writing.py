@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from millpond._core.backup import chains
 from millpond._core.backup.planning import durable, lacking, merged
-from millpond._core.backup.rights import HAS_WITHDRAWALS
+from millpond._core.backup.rights import HAS_WITHDRAWALS, IS_SECURED
 from millpond._core.backup.snapshot import (
     Piece,
     Snapshot,
@@ -26,6 +26,7 @@ from millpond._core.backup.snapshot import (
 )
 from millpond._transport.backup import calls
 from millpond._transport.backup.not_standby import check_not_standby
+from millpond._transport.backup.standby import own_name
 from millpond.backup._copying import Copier, Earlier, Records
 from millpond.backup._copying import Progress as Progress  # noqa: PLC0414 - programs import it from here
 from millpond.backup._copying import Silent as Silent  # noqa: PLC0414 - as above
@@ -282,7 +283,13 @@ class _BackupRun:
         copier = Copier(client, self, self._scope, snapshot_id=self._id, earlier=earlier, progress=progress)
         copied = await copier.run(is_dry=is_dry)
         stored = await calls.read_metadata(client.connection, client.connection.deadline(None))
-        requests = {**copied.snapshot.requests, HAS_WITHDRAWALS: stored.has_withdrawals}
+        stopped = self._scope.stopped
+        is_secured = stopped.is_secured if stopped else await own_name(client.connection) is not None
+        requests = {
+            **copied.snapshot.requests,
+            HAS_WITHDRAWALS: stored.has_withdrawals,
+            IS_SECURED: is_secured,
+        }
         snapshot = replace(copied.snapshot, requests=requests)
         if not is_dry:
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))

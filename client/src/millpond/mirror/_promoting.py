@@ -30,7 +30,7 @@ from millpond.client import Client
 from millpond.mirror._applying import Applier
 from millpond.mirror._draining import LeftJob, drain
 from millpond.mirror._quotas import make_room
-from millpond.mirror._roles import acting, fence_mirror, first_error
+from millpond.mirror._roles import EXPOSED, acting, fence_mirror, first_error, is_exposed
 from millpond.mirror._schemas import follow_schemas
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._status import status, time_of
@@ -146,6 +146,8 @@ async def _checked(standby: Client, source: Client | None, max_age_s: float) -> 
     if source is not None:
         source_role = await calls.read_role(source.connection)
         _check_drain(source_role, role)
+        if await is_exposed(source.connection, connection):
+            raise InvalidRequest(reason=EXPOSED)
         if found.loss and not has_begun:
             raise InvalidRequest(
                 reason=f"a drain would give up what only the standby has, since {found.problem}"

@@ -13,8 +13,9 @@ from millpond._core.mirror.rights import Changes, Grant, changes_for, grants_in,
 from millpond._transport.backup import restoring, standby
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.connection import Connection
-from millpond.mirror._roles import check_source
+from millpond.mirror._roles import EXPOSED, check_source, is_exposed
 from millpond.mirror._staging import Staging, now_ms
+from millpond.wire.errors import InvalidRequest
 
 PASSES_MAX: Final = 3
 """A principal that changes its tenant takes two passes, and a third finds nothing left to do."""
@@ -26,12 +27,16 @@ async def follow_rights(
     """Make the changes that the standby `target` needs now. Refusals become notes in the head.
 
     `is_first`: the caller may be an administrator that the standby has got since its first mirror began.
+    Raises InvalidRequest if the source is secured and the standby is not.
     """
     head = staging.head
     stored = await read_metadata(source, source.deadline(None))
     check_source(head, stored.cluster)
     wanted = grants_in(stored.requests, now_ms())
     head.is_exposed = await is_exposed(source, target)
+    if head.is_exposed:
+        await staging.save()  # so that the standby's status says why the mirror has stopped
+        raise InvalidRequest(reason=EXPOSED)
     if is_first:
         await _keep_caller(target, staging, wanted)
     notes: list[str] = []
@@ -57,11 +62,6 @@ async def follow_rights(
         notes += await _change(target, present, changes)
     for note in notes:
         head.add_note(now_ms(), note)
-
-
-async def is_exposed(source: Connection, target: Connection) -> bool:
-    """Whether the standby `target` gives everybody the data for which its source requires credentials."""
-    return await standby.own_name(source) is not None and await standby.own_name(target) is None
 
 
 async def _keep_caller(target: Connection, staging: Staging, wanted: Mapping[str, Grant]) -> None:

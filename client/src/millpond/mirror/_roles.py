@@ -28,6 +28,10 @@ _HOW_TO_RESET: Final = (
     "back it up; `millpond mirror reset` then deletes all that it has, and makes it a standby"
 )
 _HOW_TO_PROMOTE: Final = "if that one is lost, open the standby with `millpond mirror promote`"
+EXPOSED: Final = (
+    "the source requires credentials, but the standby does not: whoever reaches the standby can read all"
+    " data, and promote it; set security.required in its brokers"
+)
 _OTHER_SOURCE: Final = (
     f"the source has become another cluster; the standby keeps the data of the old one; {_HOW_TO_PROMOTE}"
 )
@@ -36,7 +40,7 @@ _OTHER_SOURCE: Final = (
 def is_final(error: MillpondError) -> bool:
     """Whether a mirror has to end with this error, because trying again cannot help."""
     if isinstance(error, InvalidRequest):
-        return error.reason == _OTHER_SOURCE or error.reason.startswith(LOST_DATA)
+        return error.reason in (_OTHER_SOURCE, EXPOSED) or error.reason.startswith(LOST_DATA)
     return isinstance(error, MirrorFenced | UnsupportedFormat)
 
 
@@ -63,6 +67,11 @@ async def check_source_role(source: Connection) -> None:
         raise InvalidRequest(reason=f"the source is {role.role} now; the standby keeps what it has")
 
 
+async def is_exposed(source: Connection, target: Connection) -> bool:
+    """Whether the standby `target` gives everybody the data for which its source requires credentials."""
+    return await standby.own_name(source) is not None and await standby.own_name(target) is None
+
+
 @contextmanager
 def acting(*clients: Client) -> Iterator[None]:
     """Surround the setting of roles. Afterwards these clients are ordinary ones again."""
@@ -83,6 +92,8 @@ async def checked_pair(source: Connection, target: Connection) -> tuple[ClusterR
         raise InvalidRequest(reason="the source and the standby are the same cluster")
     if source_role.role != "primary":
         raise InvalidRequest(reason=f"the source is {source_role.role}, and only a primary can be mirrored")
+    if await is_exposed(source, target):
+        raise InvalidRequest(reason=EXPOSED)
 
     knows_source = role.other_id == source_role.cluster_id
     if role.role == "standby" and (knows_source or not role.other_id):

@@ -19,10 +19,10 @@ from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.backup._copying import Progress, Silent
 from millpond.client import Client
 from millpond.mirror._following import Follower
-from millpond.mirror._rights import follow_rights, is_exposed
+from millpond.mirror._rights import follow_rights
 from millpond.mirror._roles import acting, checked_pair, first_error, is_final
 from millpond.mirror._staging import Staging
-from millpond.mirror._status import EXPOSED, MirrorStatus, status_of
+from millpond.mirror._status import MirrorStatus, status_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import ClusterUnavailable, InvalidConfig, MillpondError
 from millpond.wire.timestamps import seconds
@@ -66,7 +66,7 @@ async def run(
 
     Raises:
         InvalidRequest: The standby is neither empty nor this source's standby, the source is not a primary,
-            or the source has lost data.
+            the source has lost data, or the source requires credentials and the standby does not.
         MirrorFenced: The standby was promoted, or another mirror has started.
         InvalidConfig: `every` or `rate` is not positive.
     """
@@ -76,8 +76,6 @@ async def run(
     if rate is not None and not rate > 0:
         raise InvalidConfig(key="rate", reason=f"must be more than 0 bytes a second, not {rate!r}")
     source_role, role = await checked_pair(source.connection, standby.connection)
-    if await is_exposed(source.connection, standby.connection):
-        _log.warning("mirror: %s", EXPOSED)
     address = source.connection.bootstrap
     role = role._replace(role="standby", other_id=source_role.cluster_id, other_address=address)
     mirror = _Mirror(source, standby, role, every_s, on_status or (lambda _: None))

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
 
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import standby
 from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.client import Client
+from millpond.mirror._roles import EXPOSED
 from millpond.wire.as_dict import AsDict
 from millpond.wire.standby import STANDBY_TOPIC, Role
-
-EXPOSED: Final = (
-    "the source requires credentials, but the standby does not: whoever reaches the standby can read all"
-    " data, and promote it; set security.required in its brokers"
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,7 +55,7 @@ class MirrorStatus(AsDict):
     standby matches the source again.
     """
     warning: str = ""
-    """A warning if the source requires credentials but the standby does not. Otherwise empty."""
+    """Set if the mirror has stopped because the source now requires credentials and the standby does not."""
 
 
 async def status(client: Client) -> MirrorStatus:

@@ -7,6 +7,8 @@ from typing import Any, Final
 
 HAS_WITHDRAWALS: Final = "has_withdrawals"
 """An entry among a snapshot's requests: whether its cluster may ever have removed a grant."""
+IS_SECURED: Final = "is_secured"
+"""An entry among a snapshot's requests: whether its cluster required credentials."""
 RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens", "issuers")
 """The kinds of requests in a snapshot that grant access, in the order of restoring. Users, tokens and
 issuers come last, so that they cannot be used before their tenants confine them.

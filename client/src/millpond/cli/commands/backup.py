@@ -203,7 +203,7 @@ class _StoppedDataDirectory:
         from millpond_broker.stopped import served_copy  # noqa: PLC0415 - the server, for this option only
 
         async with served_copy(self._path, lambda line: say(f"millpond: {line}"), self._timeout_s) as copy:
-            self.lacks = Stopped(absent=copy.absent, doubts=copy.doubts)
+            self.lacks = Stopped(absent=copy.absent, doubts=copy.doubts, is_secured=copy.is_secured)
             async with connect(
                 copy.address, client_id=CLIENT_ID, timeout=timeout, token=copy.token, tls=False, tracing=False
             ) as client:
