@@ -33,7 +33,8 @@ MILLPOND_LIMITS__BATCH_BYTES_MAX=1000000
 ```
 
 `broker.id` and `broker.data_dir` are always required. In a multi-broker cluster, `cluster.voters` and
-`cluster.secret_file` are required as well. A broker refuses to start if a section or key is unknown, a value
+`cluster.secret_file` are required as well, and so is `broker.listen` unless the cluster is secured.
+A broker refuses to start if a section or key is unknown, a value
 is out of range, or settings conflict; the error names the key. Times are in ms, sizes in bytes.
 
 One setting is available only as an environment variable: `MILLPOND_HOLD_FEATURE_LEVEL`

@@ -84,6 +84,7 @@ def _config_of(broker_id: int, _scrub_pause_ms: int | None) -> Config:
     settings = {
         "broker.id": broker_id,
         "broker.data_dir": DATA_DIR,
+        "broker.listen": "sim:7070",
         "broker.rack": f"rack-{broker_id % RACKS}",
         "limits.partitions_max": PARTITIONS_TOTAL_MAX,
     }

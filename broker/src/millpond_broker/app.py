@@ -35,7 +35,7 @@ from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.cluster.survivors import check_paths
 from millpond_broker.cluster.takeover import Alone, DryRunEnded
 from millpond_broker.config import Config, load
-from millpond_broker.config.address import Address
+from millpond_broker.config.address import Address, require_local
 from millpond_broker.core.cluster.rollout import Rollout
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
@@ -395,6 +395,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         group_retention_ms=limits.group_retention_ms,
         stop_seconds_max=limits.stop_timeout_ms / 1000,
         security_required=config.security.required,
+        check_last_address=require_local if config.is_local_by_default else None,
         administrators=config.security.administrators,
         first_token=read_first_token(config.security.first_token_file),
         webhook_networks=config.queues.webhook_networks,

@@ -249,9 +249,10 @@ class Broker:
     async def run(self, address: str, ready: Callable[[], None], stopping: asyncio.Event) -> None:
         """Start, call `ready`, serve clients at `address` until `stopping` is set, and stop.
 
-        Raises the errors that keep the broker from starting: DirectoryInUse, NotADataDirectory,
-        UnsupportedFormat, StorageFailed, StorageFull; BrokerNotReady or OperationTimeout if its metadata
-        cannot be changed. Any other exception is a bug; the data directory is then left as after a crash.
+        Raises the errors that keep the broker from starting: InvalidConfig, DirectoryInUse,
+        NotADataDirectory, UnsupportedFormat, StorageFailed, StorageFull; BrokerNotReady or OperationTimeout
+        if its metadata cannot be changed. Any other exception is a bug; the data directory is then left as
+        after a crash.
         """
         directory = await self._disk.run(self._open_directory)
         try:
@@ -289,6 +290,9 @@ class Broker:
             self._metadata = metadata = Metadata(log, options.broker_id, incarnation, streams)
             metadata.subscribe(self.access.follow)
             try:
+                last_run = metadata.image.brokers.get(options.broker_id)
+                if last_run is not None and options.check_last_address is not None:
+                    options.check_last_address(last_run.address)
                 parts = self._make_parts(directory, group_commit, metadata, incarnation, peer_requests)
                 registration = RegisterBroker(
                     broker_id=options.broker_id,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -50,6 +51,9 @@ class BrokerOptions:
     """The options for verifying logs in the background."""
     security_required: bool = False
     """Whether callers have to authenticate."""
+    check_last_address: Callable[[str], None] | None = None
+    """Gets the client address of the broker's last run before it registers, and raises to stop the start.
+    Only for a broker without peers, whose metadata is current by then."""
     administrators: tuple[str, ...] = ()
     """The principals that always have all permissions."""
     first_token: str | None = field(default=None, repr=False)

@@ -34,6 +34,7 @@ async def founder(tmp_path: Path) -> AsyncIterator[Broker]:
     settings = {
         "broker.id": "1",
         "broker.data_dir": str(tmp_path / "data"),
+        "broker.listen": "127.0.0.1:0",
         "cluster.peer_listen": "127.0.0.1:0",
         "cluster.secret_file": str(secret),
     }

@@ -72,7 +72,8 @@ class _ShortOfDescriptors(WatchedFiles):
 @cache
 def config_of(broker_id: int, scrub_pause_ms: int | None) -> Config:
     """Bounds are to be met, and so some are smaller than a file could set them."""
-    usual = load(None, {}, {"broker.id": str(broker_id), "broker.data_dir": str(DATA_DIR)})
+    settings = {"broker.id": str(broker_id), "broker.data_dir": str(DATA_DIR), "broker.listen": "sim:7070"}
+    usual = load(None, {}, settings)
     return replace(
         usual,
         limits=replace(

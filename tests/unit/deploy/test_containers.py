@@ -49,7 +49,11 @@ def _service(broker: int, **environment: str) -> dict[str, Any]:
 
 def _config(service: dict[str, Any]) -> Config:
     """As the broker in it reads it."""
-    image = {"MILLPOND_BROKER__DATA_DIR": "/var/lib/millpond", "MILLPOND_HTTP__LISTEN": "0.0.0.0:7072"}
+    image = {
+        "MILLPOND_BROKER__DATA_DIR": "/var/lib/millpond",
+        "MILLPOND_BROKER__LISTEN": "0.0.0.0:7070",
+        "MILLPOND_HTTP__LISTEN": "0.0.0.0:7072",
+    }
     assert all(f"{name}={value}" in (IMAGE / "Dockerfile").read_text() for name, value in image.items())
     # Compose passes a variable without a value only if the shell has it.
     environment = {name: value for name, value in service["environment"].items() if value is not None}

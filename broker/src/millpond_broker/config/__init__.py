@@ -25,7 +25,7 @@ from millpond.wire.credentials import is_principal_name
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
 from millpond.wire.text_files import NotText, text_of
-from millpond_broker.config.address import Address, parse_shared_name
+from millpond_broker.config.address import Address, listen_required, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
 from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from millpond_broker.core.replication.throttle import CATCH_UP_BYTES_PER_SECOND
@@ -40,6 +40,8 @@ VOTERS_MAX: Final = 7
 """More voters would slow each decision down without making the cluster safer."""
 NAMES_MAX: Final = 100
 """The most entries in a setting that is a list of names."""
+SECURED_LISTEN: Final = "0.0.0.0:7070"
+"""The default `broker.listen` of a broker that authenticates its clients."""
 
 
 # --- fields ------------------------------------------------------------------------------------------
@@ -91,8 +93,10 @@ class BrokerConfig:
     rack: str = _setting(WORD, default="")
     """The broker's failure domain, such as a rack or availability zone. A partition's replicas are spread
     across racks where possible."""
-    listen: str = _setting(LISTEN, default="0.0.0.0:7070")
-    """The address on which the broker serves clients."""
+    listen: str = _setting(LISTEN, default="127.0.0.1:7070")
+    """The address on which the broker serves clients. A secured broker (`security.required`, or
+    `tls.client_ca` without `tls.optional`) defaults to `0.0.0.0:7070`. An unsecured one requires this setting
+    if it has `advertise` or `cluster.secret_file`, or if its last run could serve other machines."""
     advertise: str | None = _setting(ADVERTISE, default=None)
     """The address advertised to clients if it differs from `listen`, for example behind NAT or a published
     container port. Defaults to the `listen` host (this machine's hostname for a wildcard address) and the
@@ -303,6 +307,8 @@ class Config:
     queues: QueuesConfig
     limits: LimitsConfig
     feature_level_hold: int | None = None
+    is_local_by_default: bool = False
+    """Whether the broker listens on loopback only because it is unsecured and `broker.listen` is not set."""
 
 
 SECTIONS: Final[Mapping[str, type]] = MappingProxyType(
@@ -376,13 +382,24 @@ def _build_config(values: Mapping[str, Any]) -> Config:
                 raise InvalidConfig(key=key, reason="is required")
         sections[section] = cls(**given)
     config = Config(**sections)
+    if "broker.listen" not in values:
+        config = _with_default_listen(config)
     _check_discovery(config.cluster)
     _check_voters(config)
     _check_tls(config.tls)
     _check_security(config.security)
     _check_limits(config.limits)
     _check_ports(config)
+    _check_listen(config)
     return config
+
+
+def _with_default_listen(config: Config) -> Config:
+    """Let a broker without `broker.listen` serve other machines only if it authenticates its clients."""
+    requires_certificate = config.tls.client_ca is not None and not config.tls.optional
+    if config.security.required or requires_certificate:
+        return dataclasses.replace(config, broker=dataclasses.replace(config.broker, listen=SECURED_LISTEN))
+    return dataclasses.replace(config, is_local_by_default=True)
 
 
 def _read_file_values(path: Path | None) -> dict[str, object]:
@@ -658,6 +675,18 @@ def _check_limits(limits: LimitsConfig) -> None:
         if value < least:
             reason = f"{value} is less than limits.{smaller}, {least}: {otherwise}"
             raise InvalidConfig(key=f"limits.{larger}", reason=reason)
+
+
+def _check_listen(config: Config) -> None:
+    """Reject the loopback default if other settings expect connections from elsewhere. The ports for other
+    brokers open only with a secret, so they stay closed too.
+    """
+    if not config.is_local_by_default:
+        return
+    if config.cluster.secret_file is not None:
+        raise listen_required("it is configured for a cluster of several brokers")
+    if config.broker.advertise is not None:
+        raise listen_required(f"it advertises {config.broker.advertise}")
 
 
 def _check_ports(config: Config) -> None:

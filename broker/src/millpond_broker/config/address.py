@@ -5,6 +5,8 @@ from __future__ import annotations
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
+from millpond.wire.errors import InvalidConfig
+
 HOST_CHARACTERS_MAX: Final = 253  # of a domain name
 LABEL_CHARACTERS_MAX: Final = 63  # of each dot-separated part of a domain name
 
@@ -63,6 +65,22 @@ class Address(NamedTuple):
             return ip_address(self.host).is_loopback
         except ValueError:
             return self.host == "localhost"
+
+
+def listen_required(evidence: str) -> InvalidConfig:
+    """Return the error for an unsecured broker that others may be unable to reach on the default address."""
+    return InvalidConfig(
+        key="broker.listen",
+        reason=f"is required: an unsecured broker listens only on loopback by default, but {evidence}. Set it"
+        ' to "127.0.0.1:7070" for this machine only, or to "0.0.0.0:7070" to let anyone who can reach this'
+        " machine read and delete everything. Or set security.required",
+    )
+
+
+def require_local(last_address: str) -> None:
+    """Raise InvalidConfig if a broker's last run advertised an address for other machines."""
+    if not Address.parse(last_address).is_local:
+        raise listen_required(f"its last run served clients at {last_address}")
 
 
 def parse_shared_name(text: str) -> Address:

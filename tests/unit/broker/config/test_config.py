@@ -12,7 +12,8 @@ import pytest
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.config import SECTIONS, Config, Kind, LimitsConfig, Voter, load
 
-LEAST = {"broker.id": "1", "broker.data_dir": "data"}
+REQUIRED = {"broker.id": "1", "broker.data_dir": "data"}
+LEAST = REQUIRED | {"broker.listen": "127.0.0.1:7070"}
 
 WHOLE_FILE = """
 [broker]
@@ -73,9 +74,9 @@ def refusal_of_file(path: Path, text: str) -> InvalidConfig:
 
 
 def test_settings_that_are_not_given_have_the_documented_defaults() -> None:
-    config = loaded()
+    config = load(None, {}, REQUIRED)
     assert (config.broker.id, config.broker.data_dir) == (1, Path("data"))
-    assert (config.broker.listen, config.broker.rack) == ("0.0.0.0:7070", "")
+    assert (config.broker.listen, config.broker.rack) == ("127.0.0.1:7070", "")
     assert (config.cluster.peer_listen, config.http.listen) == ("0.0.0.0:7071", "127.0.0.1:7072")
     assert config.limits == LimitsConfig()
     assert (config.limits.batch_bytes_max, config.limits.produce_bytes_max) == (4 << 20, 64 << 20)
@@ -138,6 +139,42 @@ def test_a_configuration_written_out_and_loaded_again_is_the_same(tmp_path: Path
 # --- addresses ---------------------------------------------------------------------------------------
 
 
+MUTUAL_TLS = {"tls.certificate": "b.crt", "tls.client_ca": "ca.crt"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "host"),
+    [
+        ({}, "127.0.0.1"),
+        ({"tls.certificate": "b.crt"}, "127.0.0.1"),
+        (MUTUAL_TLS | {"tls.optional": "true"}, "127.0.0.1"),
+        (MUTUAL_TLS, "0.0.0.0"),
+        ({"security.required": "true"}, "0.0.0.0"),
+        ({"broker.listen": "0.0.0.0:7070"}, "0.0.0.0"),
+    ],
+)
+def test_an_unsecured_broker_listens_on_loopback_unless_listen_is_set(
+    settings: dict[str, str], host: str
+) -> None:
+    broker = load(None, {}, REQUIRED | settings).broker
+    assert (broker.listen, broker.direct_listen) == (f"{host}:7070", f"{host}:0")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"broker.advertise": "b1:7070"},
+        {"cluster.secret_file": "s"},
+        {"cluster.secret_file": "s", "cluster.voters": "1@b1:7071,2@b2:7071,3@b3:7071"},
+    ],
+)
+def test_an_unsecured_broker_that_others_must_reach_requires_listen(settings: dict[str, str]) -> None:
+    with pytest.raises(InvalidConfig) as raised:
+        load(None, {}, REQUIRED | settings)
+    assert raised.value.key == "broker.listen"
+    assert load(None, {}, REQUIRED | settings | {"security.required": "true"}).broker.listen == "0.0.0.0:7070"
+
+
 def test_the_default_advertised_address_has_the_listening_host_and_port() -> None:
     assert loaded(broker__listen="127.0.0.1:0").broker.client_address(4242) == "127.0.0.1:4242"
     assert loaded(broker__listen="[::1]:0").broker.client_address(4242) == "[::1]:4242"
@@ -185,7 +222,7 @@ def test_an_unreachable_address_is_not_advertised(text: str) -> None:
 def test_two_listeners_do_not_share_a_port() -> None:
     error = refusal({"broker.listen": "0.0.0.0:7072"})
     assert (error.key, "broker.listen" in error.reason) == ("http.listen", True)
-    assert refusal({"cluster.peer_listen": "h:7070"}).key == "cluster.peer_listen"
+    assert refusal({"cluster.peer_listen": "127.0.0.1:7070"}).key == "cluster.peer_listen"
     loaded(broker__listen="10.0.0.1:7072")  # another host's port is another port
     loaded(broker__listen="h:0", cluster__peer_listen="h:0", http__listen="h:0")
 
@@ -194,7 +231,7 @@ def test_two_listeners_do_not_share_a_port() -> None:
 
 
 def test_id_and_data_directory_are_required() -> None:
-    for key in LEAST:
+    for key in REQUIRED:
         with pytest.raises(InvalidConfig, match=f"{key}: is required"):
             load(None, {}, {other: value for other, value in LEAST.items() if other != key})
 
