@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from millpond.client import Client
+from millpond.errors import NotADataDirectory
 from millpond_broker import app
 from millpond_broker.cluster.duplicates import EXPIRE_SECONDS
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -24,14 +25,14 @@ MACHINE = 50
 ADDRESS = "copy.sim:7070"
 
 
-def start_copy(world: World, broker_id: int) -> asyncio.Event:
-    """Start a broker with the same ID and directory ID on another machine. Set the event to stop it.
+def start_copy(world: World, broker_id: int) -> asyncio.Future[NotADataDirectory]:
+    """Start a broker with the same ID and directory ID on another machine. Return its refusal.
 
     The simulation has one Raft node for each ID, so the copy observes a voter, as a real one does.
     """
     host = BrokerHost(world, broker_id)
     assert host.directory_id == world.hosts[broker_id].directory_id
-    owner, random, stopping = Owner("copy"), Random(1), asyncio.Event()
+    owner, random, refusal = Owner("copy"), Random(1), world.loop.create_future()
     world.network.add(MACHINE)
     world.network.up(MACHINE, owner)
 
@@ -50,10 +51,13 @@ def start_copy(world: World, broker_id: int) -> asyncio.Event:
             streams=streams,
             open_metadata=lambda directory: host._open_subscribed(directory, files, streams, disk),
         )
-        await broker.run(ADDRESS, lambda: None, stopping)
+        try:
+            await broker.run(ADDRESS, lambda: None, asyncio.Event())
+        except* NotADataDirectory as errors:
+            refusal.set_result(errors.exceptions[0])
 
     world.loop.call_soon(lambda: world.loop.create_task(run()), context=owner.context)
-    return stopping
+    return refusal
 
 
 def broker_with(world: World, role: str) -> int:
@@ -69,19 +73,19 @@ def collect_warnings(world: World) -> list[str]:
 
 
 @pytest.mark.parametrize("role", ["controller", "voter", "observer"])
-def test_a_copy_is_reported_once_with_both_addresses_until_it_stops(role):
+def test_a_copy_is_reported_once_with_both_addresses_and_then_gives_up(role):
     async def story(world: World, client: Client) -> None:
         broker_id = broker_with(world, role)
         addresses = client_address_of(broker_id, world.domain), ADDRESS
         warnings = collect_warnings(world)
         events = client.admin.follow_events(limit=0)
         followed = asyncio.ensure_future(anext(events))
-        stopping = start_copy(world, broker_id)
+        refusal = start_copy(world, broker_id)
         event = await asyncio.wait_for(followed, 25)
         await events.aclose()
         assert (event.kind, event.broker, event.addresses) == (KIND, broker_id, addresses)
 
-        await asyncio.sleep(2 * EXPIRE_SECONDS)
+        assert addresses[0] in (await asyncio.wait_for(refusal, 10)).reason
         ((trouble,),) = (await client.admin.status()).troubles.values()
         assert trouble.kind == KIND
         assert all(address in text for address in addresses for text in (trouble.text, event.message))
@@ -89,7 +93,6 @@ def test_a_copy_is_reported_once_with_both_addresses_until_it_stops(role):
         assert (warnings[0], set(warnings[1:])) == (KIND, {"not_registered_yet"})
         assert world.is_whole()
 
-        stopping.set()
         await within(EXPIRE_SECONDS + 2, lambda: not health_problems(world, KIND))
 
     play(story, brokers=4)

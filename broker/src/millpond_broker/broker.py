@@ -38,6 +38,7 @@ from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
+from millpond_broker.cluster.starts import Starts
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
 from millpond_broker.core.cluster.early_warnings import (
     Use,
@@ -447,7 +448,10 @@ class Broker:
         )
         self._producer_ids = ProducerIds(metadata, options.broker_id)
         self._voters = Voters(metadata, options.broker_id, streams, self._voter_role)
-        member = Membership(metadata, partitions, heartbeats, broker_id, incarnation, is_alone, streams)
+        starts = Starts(self._files, directory, self._disk, incarnation)
+        member = Membership(
+            metadata, partitions, heartbeats, broker_id, incarnation, is_alone, streams, starts
+        )
         self._credentials = Credentials(metadata, clock)
         self._features = features = self._make_features(metadata, partitions)
         peer_requests.serve_features(features.answer)

@@ -30,6 +30,8 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
+from millpond_broker.storage.document import read_document
+from millpond_broker.storage.files import OsFiles
 from tests.support.awake import awake
 from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
@@ -121,10 +123,11 @@ def test_a_given_directory_is_kept_and_found_again(tmp_path: Path) -> None:
         with pytest.raises(InternalError, match="in use"), LocalCluster(data_dir=where):
             pass
         cluster.wait_ready()
-    identity = (where / "broker-1" / "data" / "identity").read_bytes()
+    identity = where / "broker-1" / "data" / "identity"
+    directory_id = read_document(OsFiles(), identity, "identity")["directory_id"]
     with LocalCluster(data_dir=str(where)):
         pass
-    assert (where / "broker-1" / "data" / "identity").read_bytes() == identity
+    assert read_document(OsFiles(), identity, "identity")["directory_id"] == directory_id
 
 
 async def test_configuration_reaches_the_broker() -> None:

@@ -15,6 +15,8 @@ from millpond._local import broker_config
 from millpond._local.ports import free_ports
 from millpond.errors import BrokerNotReady, InvalidConfig, OperationTimeout
 from millpond.testing import LocalCluster
+from millpond_broker.storage.document import read_document
+from millpond_broker.storage.files import OsFiles
 from tests.support.awake import awake
 from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
@@ -121,7 +123,8 @@ def test_a_broker_that_waits_for_the_bootstrap_can_be_stopped(
 def test_a_given_directory_is_found_again_with_as_many_brokers(tmp_path: Path) -> None:
     with LocalCluster(brokers=3, data_dir=tmp_path):
         pass
-    identities = [(tmp_path / f"broker-{n}" / "data" / "identity").read_bytes() for n in (1, 2, 3)]
+    identities = [tmp_path / f"broker-{n}" / "data" / "identity" for n in (1, 2, 3)]
+    ids = [read_document(OsFiles(), path, "identity")["directory_id"] for path in identities]
     for brokers in (1, 2, 4):
         with pytest.raises(InvalidConfig, match="a cluster of 3"), LocalCluster(brokers, data_dir=tmp_path):
             pass
@@ -133,7 +136,7 @@ def test_a_given_directory_is_found_again_with_as_many_brokers(tmp_path: Path) -
         pass
     assert (tmp_path / "broker-1" / "broker.toml").read_bytes() == configured
     (tmp_path / "lost").rename(tmp_path / "broker-2")
-    assert identities == [(tmp_path / f"broker-{n}" / "data" / "identity").read_bytes() for n in (1, 2, 3)]
+    assert ids == [read_document(OsFiles(), path, "identity")["directory_id"] for path in identities]
 
 
 def test_ports_taken_by_other_processes_are_replaced_for_all_brokers(monkeypatch: pytest.MonkeyPatch) -> None:

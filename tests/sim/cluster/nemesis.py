@@ -75,6 +75,8 @@ SEGMENTS_STRUCK: Final = 0.7
 STALL_SECONDS: Final = (0.5, 3.0, 13.0)
 """The longest is longer than a member of the ISR may lag."""
 BLOCKED_SECONDS: Final = (2.0, 5.0, 9.0)
+OLD_COPY_EVERY: Final = 7
+"""One in this many restarts is first tried with an old copy of the data directory."""
 DAY_MS: Final = 86_400_000
 FAR_SECONDS: Final = 0.15
 """One way between two regions."""
@@ -303,6 +305,8 @@ class Nemesis:
         def start() -> None:
             if host.owner is None:
                 self._remove_now(host)
+                is_turn = (self.world.seed + host.lives) % OLD_COPY_EVERY == 0
+                host.tries_old_copy = is_turn and not self._is_over
             host.start()
 
         self.world.loop.call_later(down, start)

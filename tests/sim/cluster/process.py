@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 from millpond.v1 import produce_pb2
+from millpond.wire.errors import NotADataDirectory
 from millpond.wire.feature_levels import COMPARISON_LEVEL, FEATURE_LEVEL
 from millpond_broker import app
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
@@ -27,6 +28,7 @@ from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterL
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.group_sync import SYNC_THREADS
 from millpond_broker.storage.directory import DataDirectory
+from millpond_broker.storage.files import Files
 from millpond_broker.storage.space import WatchedFiles
 from tests.sim.cluster.calls import CALL, Seen, client_address_of, methods_of, serve_calls, unseen
 from tests.sim.cluster.metadata_log import SimMetadataLog
@@ -69,6 +71,26 @@ class _ShortOfDescriptors(WatchedFiles):
         return True
 
 
+class _OldCopy(DataDirectory):
+    """A directory that looks like a copy from before the last start. It must not register (rule 83)."""
+
+    @property
+    def starts(self) -> list[str]:
+        return ["an earlier start"]
+
+    def note_starts(self, files: Files, starts: list[str]) -> None:
+        raise AssertionError("an old copy is about to register")
+
+    def note_feature_level(self, files: Files, level: int) -> None:
+        """It has the latest level already, and the real starts must stay on the disk."""
+
+
+def _is_refusal(error: BaseException) -> bool:
+    if isinstance(error, ExceptionGroup):
+        return all(map(_is_refusal, error.exceptions))
+    return isinstance(error, NotADataDirectory)
+
+
 @cache
 def config_of(broker_id: int, scrub_pause_ms: int | None) -> Config:
     """Bounds are to be met, and so some are smaller than a file could set them."""
@@ -108,6 +130,8 @@ class BrokerHost:
         self._power_losses = 0
         self.is_kept_off = False
         """Whether the machine stays off, whoever wants it started."""
+        self.tries_old_copy = False
+        """Whether the next process starts on an old copy of the directory, and so has to end by itself."""
         self.owner: Owner | None = None
         """Of the process that runs; None while none does."""
         self.broker: Broker | None = None
@@ -174,7 +198,15 @@ class BrokerHost:
         disk = SimBlocking(loop, owner, random, self.speed)
         streams = SimPeerStreams(world.network, owner, self.broker_id, world.doors)
 
+        is_old_copy = False
+
         async def open_metadata(directory: DataDirectory) -> MetadataLog:
+            nonlocal is_old_copy
+            is_wanted, self.tries_old_copy = self.tries_old_copy, False
+            has_registered = bool(directory.starts) and self.broker_id in world.image.brokers
+            is_upgraded = directory.feature_level == world.image.feature_level == FEATURE_LEVEL
+            if is_old_copy := is_wanted and has_registered and is_upgraded:
+                directory.__class__ = _OldCopy
             await asyncio.sleep(random.uniform(0.0, 0.02))
             if self.broker_id in world.voters.ids:
                 return SimMetadataLog(world.voters, owner, self.broker_id, random.randbytes(16))
@@ -214,7 +246,9 @@ class BrokerHost:
             await broker.run(client_address_of(self.broker_id, world.domain), ready, self._stopping)
         except Exception as error:  # whatever ends a broker: it is the world's to judge
             told = f"ended by itself: {error!r}"
-            if not owner.is_dead:
+            if is_old_copy and _is_refusal(error):
+                world.count("old copies refused")
+            elif not owner.is_dead:
                 world.broker_failed(self, error)
         if not owner.is_dead:
             self._gone(owner, told)

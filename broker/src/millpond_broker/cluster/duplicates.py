@@ -1,8 +1,8 @@
 """Detects two processes that claim one broker, such as a copy of a data directory and its original.
 
-Only one of them can register (rule 12), and the other keeps trying. After a restart, the new process also has
-to retry, but its predecessor no longer responds. So a duplicate is reported only if the attempts persist
-while the registered process still responds to pings.
+Only one of them can register (rule 12). After a restart, the new process also has to retry, but its
+predecessor no longer responds. So a duplicate is reported only if the attempts persist while the registered
+process still responds to pings. The second process then gives up permanently (rule 83).
 
 `peer_requests` passes the attempts here. They reach the controller, or another voter if the controller itself
 is duplicated (see `Metadata.controller_elsewhere`).
@@ -57,8 +57,8 @@ class Duplicates:
         self._clock = clock
         self._health = health
         self._events = events
-        self._claims: dict[tuple[int, str], _Claim] = {}
-        """By broker ID and the second process's address, until they expire."""
+        self._claims: dict[tuple[bytes, str], _Claim] = {}
+        """By the second process's incarnation and address, until they expire."""
 
     def note_attempt(self, command: RegisterBroker) -> str:
         """Note an attempt to register. Return a description if it comes from a known duplicate, or ""."""
@@ -66,7 +66,7 @@ class Duplicates:
         if holder is None or holder.incarnation == command.incarnation:
             return ""
         now = self._clock.monotonic()
-        claim = self._claims.setdefault((command.broker_id, command.address), _Claim(holder, now, now))
+        claim = self._claims.setdefault((command.incarnation, command.address), _Claim(holder, now, now))
         claim.last_at = now
         return claim.description if self._is_current(claim) else ""
 

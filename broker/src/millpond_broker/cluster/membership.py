@@ -14,11 +14,19 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, UnsupportedFormat
-from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
+from millpond.wire.errors import (
+    BrokerNotReady,
+    MillpondError,
+    OperationTimeout,
+    StorageFailed,
+    StorageFull,
+    UnsupportedFormat,
+)
+from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL, STARTS_LEVEL
 from millpond_broker.cluster.duplicates import DUPLICATE
 from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
+from millpond_broker.cluster.starts import Starts
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import Barrier, RegisterBroker, StopBroker
@@ -78,6 +86,7 @@ class Membership:
     incarnation: bytes
     is_alone: bool
     streams: PeerStreams | None = None
+    starts: Starts | None = None
 
     def registered(self) -> BrokerImage | None:
         """Return this broker's entry in the metadata, or None if this incarnation has not registered."""
@@ -94,7 +103,7 @@ class Membership:
     async def join(self, registration: RegisterBroker, hold: int | None = None) -> None:
         """Register, and wait until this broker may lead partitions and has applied the metadata that say so.
         Raises OperationTimeout, and the error of a registration that was refused for good. Raises
-        InvalidConfig if `hold` is not the cluster's feature level.
+        InvalidConfig if `hold` is not the cluster's feature level, and NotADataDirectory for an old copy.
         """
         seconds = JOIN_ALONE_SECONDS_MAX if self.is_alone else JOIN_SECONDS_MAX
         try:
@@ -143,6 +152,7 @@ class Membership:
             try:
                 if hold is not None:
                     await self._check_hold(hold)
+                await self._record_start()
                 lost = await self.partitions.recover_missing_logs(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
                 is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL
@@ -150,11 +160,13 @@ class Membership:
                 if is_plain:  # these fields exist only from REPLICATION_LEVEL on
                     command = replace(registration, feature_level=0, previous_epoch=0, cuts=())
                 await self.metadata.propose(command, REGISTER_SECONDS_MAX)
-            except (BrokerNotReady, OperationTimeout) as error:
+            except (BrokerNotReady, OperationTimeout, StorageFailed, StorageFull) as error:
                 if str(error) != logged_reason:
                     logged_reason = str(error)
                     level = logging.WARNING if DUPLICATE in logged_reason else logging.INFO
                     event(_log, level, "not_registered_yet", broker=self.broker_id, reason=logged_reason)
+                if DUPLICATE in logged_reason:
+                    await self._yield_to_duplicate()
                 await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
             except UnsupportedFormat:
                 # Try again only if the plain form was chosen from an outdated image. That happens because a
@@ -163,6 +175,19 @@ class Membership:
                     raise
             else:
                 return
+
+    async def _record_start(self) -> None:
+        if self.starts is not None:
+            image = self.metadata.image if self.is_alone else await self._fetch_latest_metadata()
+            await self.starts.record(image.brokers.get(self.broker_id), is_alone=self.is_alone)
+
+    async def _yield_to_duplicate(self) -> None:
+        """Mark the directory as an old copy: the registered start has responded while this one had the lock.
+
+        An earlier controller tells processes apart only by address, so its report proves nothing.
+        """
+        if self.starts is not None and self.metadata.image.feature_level >= STARTS_LEVEL:
+            await self.starts.disown()
 
     async def _check_hold(self, hold: int) -> None:
         image = await self._fetch_latest_metadata()

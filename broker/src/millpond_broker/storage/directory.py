@@ -1,10 +1,11 @@
 """A data directory: its identity, its layout, and a lock that keeps other processes out.
 
-<directory>/identity        document: layout version, directory id, role, feature level
+<directory>/identity        document: layout version, directory id, role, feature level, latest starts
 <directory>/lock            locked while open
 <directory>/cluster         document: the cluster to which it belongs, once that is known (`cluster_record`)
 <directory>/pace            written only to time the disk, and never read (rule 54)
 <directory>/uptime          document: when the broker has served (`uptime`)
+<directory>/restored        created by an operator: an old copy may register (`cluster.starts`)
 <directory>/partitions/     one directory for each partition log
 <directory>/appends-<n>     the journal (`journal`)
 <directory>/journal-ends    document: how far the journal's files were synced (`journal_ends`)
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from millpond.wire.errors import DirectoryInUse, NotADataDirectory, UnsupportedFormat
-from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, STARTS_LEVEL
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files, Lock
@@ -97,6 +98,8 @@ class DataDirectory:
             is_new = identity is None
             if identity is None:
                 identity = {"layout": LAYOUT_WITHOUT_JOURNAL, "directory_id": new_id, "role": role}
+                if role == "broker":
+                    identity["starts"] = []
                 write_document(files, path / _IDENTITY, _IDENTITY, identity)
             if identity["role"] != role:
                 raise NotADataDirectory(
@@ -126,6 +129,21 @@ class DataDirectory:
         """The feature level that a version needs to open this directory; 0 if none is recorded."""
         return int(self._identity.get("feature_level", 0))
 
+    @property
+    def starts(self) -> list[str] | None:
+        """The broker's latest starts that may have registered (rule 83), the oldest first. None if a version
+        before STARTS_LEVEL created the directory, and none has been recorded since.
+        """
+        starts: list[str] | None = self._identity.get(
+            "starts", None if self.feature_level < STARTS_LEVEL else []
+        )
+        return starts
+
+    def note_starts(self, files: Files, starts: list[str]) -> None:
+        """Durably replace `starts`. Raises OSError."""
+        with self._changing:
+            self._update(files, starts=starts)
+
     def note_feature_level(self, files: Files, level: int) -> None:
         """Durably and permanently shut out the versions that do not support a level. Raises OSError."""
         with self._changing:
@@ -134,6 +152,7 @@ class DataDirectory:
                 layout=LAYOUT_WITH_FEATURE_LEVEL,
                 feature_level=max(level, self.feature_level),
                 has_journal=self.may_have_journal,
+                starts=self.starts,  # its default depends on the level
             )
 
     def note_journal(self, files: Files, *, is_used: bool) -> None:
@@ -151,7 +170,7 @@ class DataDirectory:
         with self._changing:
             self._update(files, layout=LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL)
 
-    def _update(self, files: Files, **fields: int) -> None:
+    def _update(self, files: Files, **fields: object) -> None:
         wanted = self._identity | fields
         if self._is_in_doubt or wanted != self._identity:
             self._is_in_doubt = True

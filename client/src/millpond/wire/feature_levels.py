@@ -216,3 +216,5 @@ KEY_SEARCH_LEVEL: Final = 27
 """Leaders tell other brokers whether a partition has keyed records (rule 82)."""
 ABANDONED_LEVEL: Final = 27
 """A queue remembers that retention has stopped waiting for it (rule Q12)."""
+STARTS_LEVEL: Final = 27
+"""A broker records each start in its data directory before it registers (rule 83)."""
