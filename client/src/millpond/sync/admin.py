@@ -1245,11 +1245,12 @@ class Admin:
     Args:
         party: `role:NAME` or `tenant:NAME`. It is created if it does not exist.
         *principals: The names of the principals to add. A principal can belong to at most one tenant.
+        adopt: Whether a new tenant takes over the existing topics and groups whose names have its prefix.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Raises:
         InvalidRequest: A name is invalid, a principal already belongs to another tenant, or there would
-            be too many members, roles or tenants.
+            be too many members, roles or tenants. Also if a new tenant's prefix is in use.
     """
     remove_members = _as_blocking(asyncio_admin.Admin.remove_members)
     """Remove principals from a role or tenant.
