@@ -220,9 +220,9 @@ def test_the_slower_of_two_concurrent_first_starts_is_refused(
     """The other one is quicker by a moment."""
     make = Path.mkdir
 
-    def quicker(path: Path, *, parents: bool) -> None:
+    def quicker(path: Path, **options) -> None:
         make(path)
-        make(path, parents=parents)
+        make(path, **options)
 
     monkeypatch.setattr(Path, "mkdir", quicker)
     with (
