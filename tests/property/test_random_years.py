@@ -122,8 +122,9 @@ class Year:
             self.delayed_jobs += 1
 
     async def restore(self, backup):
-        async with TaskAdmin(self.client, "shop") as tasks:
-            await tasks.delete(force=True)
+        if "tasks.shop.state" in self.world.image.topic_ids:
+            async with TaskAdmin(self.client, "shop") as tasks:
+                await tasks.delete(force=True)
         for topic in [topic for topic in self.world.image.topic_ids if not topic.startswith("_")]:
             if topic in self.world.image.topic_ids:  # otherwise it went with its main topic
                 await self.client.admin.delete_topic(topic)

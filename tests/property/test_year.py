@@ -347,6 +347,8 @@ def test_after_400_days_all_work_is_done_and_keys_segments_and_memory_are_back_a
             await shop.work()
             for days in (31, 31, 31, 2):
                 done.extend(await work(client, "monthly"))
+                await client.admin.alter_queue("forgotten", "used")  # so retention gives up the other queue
+                await client.admin.purge("forgotten", "used")
                 await run_for(world, days)
             assert (done, shop.ran) == (sent, len(sent))
             assert not [name for name in await group_names(client) if name.startswith("once")]
