@@ -107,6 +107,7 @@ def world(tmp_path_factory):
             str(file),
         )
         with running(cluster.bootstrap, *options) as gateway:
+            gateway.token = cluster.admin_token
             receive = partial(gateway.ok, "POST", "/v1/queues/orders/receive?group=mailer&max=1&wait=30")
             taken, dead = receive(), receive()["messages"][0]
             gateway.ok("POST", "/v1/queues/settle", [{"receipt": dead["receipt"], "outcome": "reject"}])
@@ -239,7 +240,7 @@ def test_over_kafka_it_reads_without_a_group(world):
 @pytest.mark.parametrize("has_token", [True, False], ids=["gateway with a token", "gateway without one"])
 def test_over_mqtt_it_subscribes_but_shares_nothing(world, has_token):
     with (
-        MqttClient(world.gateway.ready["mqtt"]) as sender,
+        MqttClient(world.gateway.ready["mqtt"], user=("any", world.cluster.admin_token.encode())) as sender,
         running_for(world, has_token) as address,
         MqttClient(address, user=("any", world.gateway.token.encode())) as viewer,
     ):
@@ -267,7 +268,10 @@ def test_over_mqtt_it_neither_takes_nor_blocks_a_client_id(world):
     world.admin.add_rule("device", "read", "mqtt:alerts")
     lasting = {"clean": False, "session_expiry_s": 60}
     try:
-        with MqttClient(address, "panel") as panel, MqttClient(address, "panel", user=user) as viewer:
+        with (
+            MqttClient(address, "panel", user=("any", world.cluster.admin_token.encode())) as panel,
+            MqttClient(address, "panel", user=user) as viewer,
+        ):
             assert panel.subscribe("alerts") == viewer.subscribe("alerts") == (2,)
             panel.publish("alerts", b"fire")
             assert viewer.payloads(1) == [b"fire"]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import millpond
+import millpond.sync
 from millpond._local.certificates import Authority
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.early_warnings import DAY_MS
@@ -124,8 +124,11 @@ def test_the_certificate_of_a_client_is_announced_once_it_is_shown(tmp_path, mon
 
     use(fresh)
     with LocalCluster(config=config) as cluster:
+        with millpond.sync.connect(cluster.bootstrap) as client:
+            token = client.admin.create_token("operator")
         use(old)
         with running(cluster.bootstrap) as gateway:
+            gateway.token = token
             block_until(lambda: findings(gateway, "broker_trouble"))
             (line,) = findings(gateway, "broker_trouble")
         assert line["severity"] == "warning"
