@@ -60,7 +60,7 @@ Keys prefixed with `note.`, such as `note.owner=billing`, store free-form annota
 
 The embedded queue keeps records forever by default (`retention_ms=-1`) and accepts `flush` as an argument to
 `open`. It rejects notes, `catch_up_rate`, `compression`, `idempotency_keys_max`, `key_hash`, `restoring`,
-`schema`, `timestamp_type` and `unclean_election`.
+`schema`, `split_keys`, `timestamp_type` and `unclean_election`.
 """
 
 

@@ -304,6 +304,9 @@ func (p *Producer) put(ctx context.Context, r *Record, s sending, isEnqueued boo
 	p.records++
 	b.lastRecord = p.records
 	partition.lastRecord = p.records
+	if r.Key != nil && s.partition == nil && !s.isJob {
+		b.keyWriter = pb.KeyWriter_KEY_WRITER_SDK
+	}
 	b.patience = max(b.patience, patienceOf(r, s))
 	if b.enqueued = append(b.enqueued, isEnqueued); b.size > fullAt {
 		b.seal(p.compression)

@@ -32,6 +32,8 @@ type outBatch struct {
 	firstRecord, lastRecord uint64
 	patience                time.Duration
 
+	keyWriter pb.KeyWriter // whether the topic's key_hash has placed one of its records (rule 84)
+
 	isNumbered bool
 	sequence   int32
 	link       *produceLink // where an attempt is under way
@@ -211,6 +213,7 @@ func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 				Partition: partition.id.number,
 				Batch:     b.data,
 				Follows:   follows,
+				KeyWriter: b.keyWriter,
 			})
 			if len(l.request.Batches) == 1 {
 				l.backpressure.sent(pendingRequest{b.attempt, now})
@@ -407,7 +410,7 @@ func (p *Producer) split(partition *outPartition, b *outBatch, err *Error) bool 
 	}
 	for start, end := 0, 0; start < b.count; start = end {
 		part := p.newBatch(partition, b.deadline)
-		part.patience = pinned
+		part.patience, part.keyWriter = pinned, b.keyWriter
 		for ; end < b.count && end-start < most && isBad[end] == isBad[start]; end++ {
 			r := &decoded.records[end]
 			part.columns.add(r, r.Timestamp.UnixMilli())

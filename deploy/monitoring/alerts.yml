@@ -473,6 +473,16 @@ groups:
             These groups still have unread records. Find them with `millpond cluster status`, then start a consumer or
             delete the group.
 
+      - alert: MillpondSplitKeys
+        expr: max by (job) (millpond_trouble{kind="split_keys"}) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
+          summary: Kafka clients and the SDK put the keys of a topic into different partitions
+          description: >-
+            The records of one key may be read out of order. Find the topics with `millpond cluster status`, then set
+            their `key_hash` to that of the Kafka clients.
+
       - alert: MillpondScheduledLate
         expr: max by (job, topic) (millpond_scheduled_late_seconds) > 60
         for: 1m

@@ -25,7 +25,7 @@ HEALTH_PROBLEMS: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
     " certificate disk_slow disk_reserve disk_low token_expires client_certificate limit_near"
     " issuer_unreachable overloaded"
-    " dead_letters_expire group_unattended"
+    " dead_letters_expire group_unattended split_keys"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 TASK: Final = 'app="shop",task="welcome"'
@@ -142,6 +142,7 @@ FAULTS: Final = {
     "MillpondQueueUnattended": {f"millpond_queue_unattended_days{{{QUEUE}}}": "36"},
     "MillpondQueueMessagesDeleted": {f"millpond_queue_cut_total{{{QUEUE}}}": "0+1"},
     "MillpondDeadLettersExpire": {'millpond_trouble{kind="dead_letters_expire"}': "1"},
+    "MillpondSplitKeys": {'millpond_trouble{kind="split_keys"}': "1"},
     "MillpondGroupUnattended": {'millpond_trouble{kind="group_unattended"}': "1"},
     "MillpondScheduledLate": {'millpond_scheduled_late_seconds{topic="emails"}': "0+60"},
     "MillpondTransactionHangs": {'millpond_transaction_open_seconds{topic="invoices"}': "0+60"},

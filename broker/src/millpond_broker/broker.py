@@ -54,6 +54,7 @@ from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import Command, RegisterBroker
 from millpond_broker.core.metadata.incarnations import new_incarnation, start_number
+from millpond_broker.core.metadata.key_writers import split_topics
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
@@ -90,6 +91,7 @@ from millpond_broker.serving.bulk_queue import BulkQueue
 from millpond_broker.serving.clients import Clients
 from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.fetch_memory import FetchMemory
+from millpond_broker.serving.key_writers import KeyWriters
 from millpond_broker.serving.new_work import check_space
 from millpond_broker.serving.produce import Batch, ProduceSession
 from millpond_broker.serving.produce_backlog import Backlog
@@ -574,12 +576,14 @@ class Broker:
         uses += parts.features.keys.uses()
         if self.access.is_required:
             uses += self.quotas.uses(image)
-        expiring = unreached = ""
+        expiring = unreached = split = ""
         if parts.controller.is_controller:
             uses.append(Use("limits.partitions_max", tally(image).partitions, self.options.partitions_max))
             uses += [metadata.room.use(image), *uses_of_access(image, now_ms)]
             expiring = expiring_tokens(image.access.tokens.values(), now_ms)
             unreached = unreached_issuers(image)
+            split = split_topics(image)
+        self.health_monitor.announce(HealthProblemKind.SPLIT_KEYS, split)
         self.health_monitor.announce(HealthProblemKind.ISSUER_UNREACHABLE, unreached)
         others = near_limits(uses)
         self.is_only_near_stream_limit = not others
@@ -793,6 +797,10 @@ class Broker:
     def record_checks(self) -> RecordChecks:
         """Return the service that validates records against schemas. Raises BrokerNotReady."""
         return self._require_running(self._features).record_checks
+
+    def key_writers(self) -> KeyWriters:
+        """Return the service that decides who may place the keys of a topic. Raises BrokerNotReady."""
+        return self._require_running(self._features).key_writers
 
     def transactions(self) -> Transactions:
         """Return the service for transactions. Raises BrokerNotReady."""

@@ -32,6 +32,7 @@ from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving.activity import Activity
+from millpond_broker.serving.key_writers import KeyWriters
 from millpond_broker.standby.roles import Roles
 from millpond_broker.standby.staging import Staging
 from millpond_broker.standby.summary import StandbyGauges
@@ -81,6 +82,7 @@ class Features:
         )
         self.schemas = SchemaRegistry(partitions, metadata, clock, broker_id=broker_id, others=others)
         self.record_checks = RecordChecks(metadata, self.schemas, clock)
+        self.key_writers = KeyWriters(metadata)
         self.transactions: Transactions = Transactions(
             partitions,
             metadata,

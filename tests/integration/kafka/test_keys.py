@@ -4,10 +4,11 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import KafkaError, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond import Write
+from millpond.errors import InvalidRecord, MillpondError
 
 KEYS = [b"user-%d" % number**3 for number in range(30)]
 PARTITIONERS = {"murmur2": "murmur2_random", "crc32": "consistent_random"}
@@ -43,6 +44,86 @@ async def test_every_way_to_send_follows_the_hash_of_the_topic(kafka_cluster, ga
                 if len(found) == 4 * len(KEYS):
                     break
     assert set(found) == set(placed.items())
+
+
+def places(client, topic):
+    with client.consumer(topic, stop="end") as consumer:
+        return {(record.key, record.partition) for record in consumer if record.key}
+
+
+def send_each(producer, topic):
+    for key in KEYS:
+        producer.send(topic, b"new", key=key)
+
+
+def send_many(producer, topic):
+    producer.send_many(topic, [b"new"] * len(KEYS), keys=KEYS)
+
+
+def schedule(producer, topic):
+    producer.schedule(topic, b"new", key=KEYS[0], delay=3600)
+
+
+@pytest.mark.parametrize("send", [send_each, send_many, schedule])
+def test_the_sdk_is_rejected_after_a_kafka_client_until_the_hashes_match(sync_client, gateways, name, send):
+    sync_client.admin.create_topic(name, partitions=3)
+    placed = write_as_kafka(gateways[0], name, "consistent_random")
+    with sync_client.producer() as producer:
+        with pytest.raises(MillpondError) as raised:
+            send(producer, name)
+        assert "key_hash" in str(raised.value)
+        producer.send(name, b"without a key")
+        producer.send(name, b"where it belongs", key=KEYS[0], partition=placed[KEYS[0]])
+        sync_client.admin.alter_topic(name, config={"key_hash": "crc32"})
+        send(producer, name)
+    assert write_as_kafka(gateways[0], name, "consistent_random") == placed
+    assert places(sync_client, name) == set(placed.items())
+
+
+@pytest.mark.parametrize("send", [send_each, send_many])
+def test_a_kafka_client_is_rejected_after_the_sdk_unless_that_is_allowed(sync_client, gateways, name, send):
+    sync_client.admin.create_topic(name, partitions=3)
+    with sync_client.producer() as producer:
+        send(producer, name)
+    before = places(sync_client, name)
+    answers = write_as_kafka(gateways[0], name, "consistent_random").values()
+    errors = [answer for answer in answers if isinstance(answer, KafkaError)]
+    assert {error.code() for error in errors} == {KafkaError.INVALID_RECORD}
+    assert places(sync_client, name) == before
+    sync_client.admin.alter_topic(name, config={"split_keys": "allow"})
+    assert set(write_as_kafka(gateways[0], name, "consistent_random").values()) == {0, 1, 2}
+
+
+async def test_records_without_keys_outlast_the_rejection_of_their_batch(kafka_cluster, gateways, name):
+    async with kafka_cluster.client() as client, client.producer() as producer:
+        await client.admin.create_topic(name, partitions=2)
+        write_as_kafka(gateways[0], name, "consistent_random")
+        keys = [key for each in KEYS for key in (None, each)]
+        answers = await asyncio.gather(
+            *(producer.send(name, b"new", key=key) for key in keys), return_exceptions=True
+        )
+    assert [isinstance(answer, InvalidRecord) for answer in answers] == [key is not None for key in keys]
+
+
+def test_kafka_clients_may_disagree_with_each_other(sync_client, gateways, name):
+    sync_client.admin.create_topic(name, partitions=3, config={"key_hash": "murmur2"})
+    for partitioner in (*PARTITIONERS.values(), "fnv1a_random"):
+        assert set(write_as_kafka(gateways[0], name, partitioner).values()) == {0, 1, 2}
+
+
+def test_a_kafka_client_that_has_not_seen_a_topic_grow_is_not_rejected(sync_client, gateways, name):
+    sync_client.admin.create_topic(name, partitions=3, config={"key_hash": "crc32"})
+    kafka = Producer({"bootstrap.servers": gateways[0]})
+    kafka.produce(name, b"first", KEYS[0])
+    assert kafka.flush(30) == 0
+    sync_client.admin.alter_topic(name, partitions=7, reorder_keys=True)
+    with sync_client.producer() as producer:
+        send_many(producer, name)
+    errors = []
+    for key in KEYS:
+        kafka.produce(name, b"late", key, on_delivery=lambda error, _: errors.append(error))
+    assert kafka.flush(30) == 0
+    assert errors == [None] * len(KEYS)
 
 
 def test_topics_of_kafka_clients_have_murmur2_and_others_keep_theirs(sync_client, gateways, topic):
@@ -81,7 +162,7 @@ async def test_a_table_replaces_the_records_of_kafka_clients(kafka_cluster, gate
 async def test_a_table_deletes_a_key_in_every_partition_that_has_it(kafka_cluster, gateways, name):
     """A value that is left would count again once the tombstone in another partition has expired."""
     async with kafka_cluster.client() as client:
-        config = {"cleanup_policy": "compact", "key_hash": "murmur2"}
+        config = {"cleanup_policy": "compact", "key_hash": "murmur2", "split_keys": "allow"}
         await client.admin.create_topic(name, partitions=6, config=config)
         places = {
             place

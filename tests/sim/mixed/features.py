@@ -27,6 +27,7 @@ from tests.sim.mixed import (
     from_files,
     gaps,
     idempotency,
+    key_writers,
     ledger,
     orders,
     receivers,
@@ -62,7 +63,7 @@ TASKS_FIRST_SEED: Final = 1000
 STANDBY_FIRST_SEED: Final = 100_000
 NOT_WITH_STANDBY: Final = frozenset({"tunnels", "balancing", "catch-up"})
 """These know only one cluster."""
-LATER_READERS: Final = frozenset({"gaps", "time ranges"})
+LATER_FEATURES: Final = frozenset({"gaps", "time ranges", "key writers"})
 """Not drawn in the seeds of the quick tests, or in runs with a standby."""
 USUAL_WITH_STANDBY: Final = ("transactions", "groups", "schedules", "compaction", "letters")
 """These have state that a moment has to catch, so runs with a standby often have them."""
@@ -244,6 +245,7 @@ FEATURES: Final = (
     Feature("catch-up", catch_up.begin, lambda context: context.own_topics.update(catch_up.TOPICS)),
     Feature("gaps", gaps.begin),
     Feature("time ranges", time_ranges.begin, lambda context: context.own_topics.update(time_ranges.TOPICS)),
+    Feature("key writers", key_writers.begin, lambda context: context.own_topics.update(key_writers.TOPICS)),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
@@ -256,14 +258,14 @@ def drawn(seed: int) -> frozenset[str]:
     if seed < STANDBY_FIRST_SEED:
         chosen -= {"standby"}
     if "standby" in chosen:
-        chosen -= LATER_READERS
-    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks", "catch-up", *LATER_READERS}
+        chosen -= LATER_FEATURES
+    return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks", "catch-up", *LATER_FEATURES}
 
 
 def drawn_with_standby(seed: int) -> tuple[str, ...]:
     """A standby, the bank or tasks, and a few other features."""
     random = Random(f"features {seed}")
-    left_out = {*NOT_WITH_STANDBY, *LATER_READERS, "standby", "ledger", "tasks"}
+    left_out = {*NOT_WITH_STANDBY, *LATER_FEATURES, "standby", "ledger", "tasks"}
     others = [name for name in NAMES if name not in left_out]
     usual = [name for name in USUAL_WITH_STANDBY if random.random() < 0.35]
     return ("standby", random.choice(("ledger", "tasks")), *usual, *random.sample(others, 2))

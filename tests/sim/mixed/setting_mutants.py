@@ -8,6 +8,7 @@ from millpond._transport.admin import queues as queue_calls
 from millpond._transport.admin import topics as topic_calls
 from millpond.receipts import Receipts
 from millpond.wire.errors import MillpondError
+from millpond_broker.core.metadata import key_writers
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.queues.backlog import Backlogs
@@ -123,5 +124,11 @@ SETTINGS: Final = (
         ("wrong-answer",),
         ((Backlogs, "_are_expired", lambda *_arguments: False),),
         scenario("tour", seconds=8, writers=0),
+    ),
+    Mutant(
+        "two leaders each record their kind of writer (rule 84)",
+        ("split-key",),
+        ((key_writers, "may_join", lambda _topic: True),),
+        scenario("key writers", seconds=8, writers=0, racer_rests=0.02, then=brokers_learn_late),
     ),
 )

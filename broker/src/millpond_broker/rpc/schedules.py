@@ -19,6 +19,7 @@ from millpond.wire.needs import need_of
 from millpond_broker.access.authorizer import permission_for_topic
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation
+from millpond_broker.core.metadata.key_writers import SDK
 from millpond_broker.core.schedules.messages import NORMAL
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.machine import EPOCH_MAX
@@ -73,6 +74,7 @@ class ScheduleService:
             return self._refusal(request, *forbidden)
         messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
         checks = self._broker.record_checks()
+        key_writers = self._broker.key_writers()
         for position, message in enumerate(request.messages):
             # A topic that this broker does not know yet gets UnknownTopic, after which a restore tries again.
             has_generated_id = message.generated_id and message.topic_id in self._broker.metadata().topics
@@ -80,12 +82,14 @@ class ScheduleService:
                 refusal = InvalidRequest(reason="only a restore can give a message a generated id")
                 return self._refusal(request, position, refusal)
             is_checked = message.HasField("value") and checks.are_needed(message.topic_id)
-            if is_checked and not self._is_restored(message.topic_id):
-                try:
+            try:
+                if is_checked and not self._is_restored(message.topic_id):
                     batch = encode_batch([message.value], 0).data
                     await checks.check(message.topic_id, bytes(batch))
-                except InvalidRecord as error:
-                    return self._refusal(request, position, error)
+                if message.HasField("key"):
+                    await key_writers.check(message.topic_id, SDK, [message.key])
+            except InvalidRecord as error:
+                return self._refusal(request, position, error)
         schedules = self._broker.schedules()
         try:
             if is_staged:

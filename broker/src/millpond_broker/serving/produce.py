@@ -26,6 +26,7 @@ from typing import Final
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
 from millpond.wire.needs import Need
+from millpond.wire.slices import Slices
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
@@ -35,6 +36,7 @@ from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.serving.bulk_queue import BULK_BYTES, Ticket
+from millpond_broker.serving.key_writers import KeyWriters
 from millpond_broker.serving.produce_backlog import Backlog
 from millpond_broker.system import Clock
 
@@ -66,6 +68,8 @@ class Batch:
     follows: int | None = None
     """The sequence number of an earlier batch, which this one must not overtake (rule 18)."""
     need: Need = "new work"
+    key_writer: str | None = None
+    """The kind of writer that has placed the batch's keys, if that matters (rule 84)."""
 
 
 @dataclass(eq=False, slots=True)
@@ -129,8 +133,9 @@ class ProduceSession:
         """Whether a batch of this stream waits in the `AppendCoalescer`. Only one may."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
+        self.key_writers: KeyWriters | None = None
         self._unappended: deque[Batch] = deque()
-        """The batches of the last message that `room` has yet to append. They need a schema check, or came
+        """The batches of the last message that `room` has yet to append. They need a check, or came
         after the first TURN_BATCHES of their message.
         """
         self._queued: Sequence[Batch] = ()
@@ -242,7 +247,7 @@ class ProduceSession:
         self._append(batches[:count])
 
     def _count_appendable(self, batches: Iterable[Batch]) -> int:
-        """Return how many of these batches can be appended in this turn, and without a schema check."""
+        """Return how many of these batches can be appended in this turn, and without a check."""
         # With acks=none, a long message is not divided: a broker that stops drops the waiting batches, and
         # only a client that expects responses would send them again.
         count = 0
@@ -252,17 +257,23 @@ class ProduceSession:
                 topic_id = batch.topic_id
                 if self.checks is not None and self.checks.are_needed(topic_id):
                     break
+            if (
+                batch.key_writer
+                and self.key_writers is not None
+                and self.key_writers.is_check_needed(batch.topic_id, batch.key_writer)
+            ):
+                break
             count += 1
         return count
 
     async def _append_rest_of_message(self) -> None:
-        """Append the batches that `offer` has left, after their schema checks. They stay in order, because
+        """Append the batches that `offer` has left, after their checks. They stay in order, because
         the next message is read only afterwards (rule C2).
         """
         in_this_turn = 0
         while self._unappended:
             count = self._count_appendable(self._unappended)
-            error = None if count else await self._check_schema(self._unappended[0])
+            error = None if count else await self._check(self._unappended[0])
             batches = [self._unappended.popleft() for _ in range(count or 1)]
             self._backlog.remove(sum(len(batch.data) for batch in batches))
             if error is None:
@@ -274,15 +285,20 @@ class ProduceSession:
                 in_this_turn = 0
                 await asyncio.sleep(0)  # let other tasks run
 
-    async def _check_schema(self, batch: Batch) -> MillpondError | None:
-        """Check a batch's values against its topic's schema, and return the reason to reject it."""
-        assert self.checks is not None, "only then does a batch need a check"
+    async def _check(self, batch: Batch) -> MillpondError | None:
+        """Check a batch's values and the placement of its keys, and return the reason to reject it."""
         try:
             self._check_may_write(batch.topic_id)
             log, _ = self._partitions.find(batch.topic_id, batch.partition).leading()
             # A duplicate was checked when it was first written, perhaps against another schema.
-            if log.producers.check(parse_batch(batch.data).header, batch.first_epoch) is None:
+            parsed = parse_batch(batch.data)
+            if log.producers.check(parsed.header, batch.first_epoch) is not None:
+                return None
+            if self.checks is not None:
                 await self.checks.check(batch.topic_id, batch.data)
+            writers, writer = self.key_writers, batch.key_writer
+            if writer and writers is not None and writers.is_check_needed(batch.topic_id, writer):
+                await writers.check(batch.topic_id, writer, Slices(parsed).keys(), batch.partition)
         except MillpondError as error:
             return error
         return None

@@ -39,6 +39,7 @@ _MILD_HEALTH_PROBLEMS: Final = (
     "queue_unattended",
     "dead_letters_expire",
     "group_unattended",
+    "split_keys",
     "election_in_doubt",
     "token_expires",
     "issuer_unreachable",

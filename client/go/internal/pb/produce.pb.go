@@ -137,6 +137,59 @@ func (Need) EnumDescriptor() ([]byte, []int) {
 	return file_millpond_v1_produce_proto_rawDescGZIP(), []int{1}
 }
 
+// Who has chosen the partition for the keys of a batch.
+type KeyWriter int32
+
+const (
+	// The batch has no keys, its sender was given the partition, or a Kafka client agrees with `key_hash`.
+	KeyWriter_KEY_WRITER_UNSPECIFIED KeyWriter = 0
+	// A producer, by the topic's `key_hash`.
+	KeyWriter_KEY_WRITER_SDK KeyWriter = 1
+	// A Kafka client, which has put a key into another partition than `key_hash` does.
+	KeyWriter_KEY_WRITER_KAFKA KeyWriter = 2
+)
+
+// Enum value maps for KeyWriter.
+var (
+	KeyWriter_name = map[int32]string{
+		0: "KEY_WRITER_UNSPECIFIED",
+		1: "KEY_WRITER_SDK",
+		2: "KEY_WRITER_KAFKA",
+	}
+	KeyWriter_value = map[string]int32{
+		"KEY_WRITER_UNSPECIFIED": 0,
+		"KEY_WRITER_SDK":         1,
+		"KEY_WRITER_KAFKA":       2,
+	}
+)
+
+func (x KeyWriter) Enum() *KeyWriter {
+	p := new(KeyWriter)
+	*p = x
+	return p
+}
+
+func (x KeyWriter) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (KeyWriter) Descriptor() protoreflect.EnumDescriptor {
+	return file_millpond_v1_produce_proto_enumTypes[2].Descriptor()
+}
+
+func (KeyWriter) Type() protoreflect.EnumType {
+	return &file_millpond_v1_produce_proto_enumTypes[2]
+}
+
+func (x KeyWriter) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use KeyWriter.Descriptor instead.
+func (KeyWriter) EnumDescriptor() ([]byte, []int) {
+	return file_millpond_v1_produce_proto_rawDescGZIP(), []int{2}
+}
+
 type ProduceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Acks          Acks                   `protobuf:"varint,1,opt,name=acks,proto3,enum=millpond.v1.Acks" json:"acks,omitempty"`
@@ -215,7 +268,9 @@ type ProduceBatch struct {
 	// The sequence number of an earlier batch from this producer that may have been rejected. A partition that
 	// does not know the producer's current sequence number rejects this batch, so that it cannot overtake the
 	// earlier one.
-	Follows       *int32 `protobuf:"varint,6,opt,name=follows,proto3,oneof" json:"follows,omitempty"`
+	Follows *int32 `protobuf:"varint,6,opt,name=follows,proto3,oneof" json:"follows,omitempty"`
+	// A topic accepts only the first of these two kinds that it gets, unless it has `split_keys=allow`.
+	KeyWriter     KeyWriter `protobuf:"varint,7,opt,name=key_writer,json=keyWriter,proto3,enum=millpond.v1.KeyWriter" json:"key_writer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -290,6 +345,13 @@ func (x *ProduceBatch) GetFollows() int32 {
 		return *x.Follows
 	}
 	return 0
+}
+
+func (x *ProduceBatch) GetKeyWriter() KeyWriter {
+	if x != nil {
+		return x.KeyWriter
+	}
+	return KeyWriter_KEY_WRITER_UNSPECIFIED
 }
 
 type ProduceResponse struct {
@@ -534,7 +596,7 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\x0eProduceRequest\x12%\n" +
 	"\x04acks\x18\x01 \x01(\x0e2\x11.millpond.v1.AcksR\x04acks\x123\n" +
 	"\abatches\x18\x02 \x03(\v2\x19.millpond.v1.ProduceBatchR\abatches\x12%\n" +
-	"\x04need\x18\x03 \x01(\x0e2\x11.millpond.v1.NeedR\x04need\"\xce\x01\n" +
+	"\x04need\x18\x03 \x01(\x0e2\x11.millpond.v1.NeedR\x04need\"\x85\x02\n" +
 	"\fProduceBatch\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -542,7 +604,9 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\x05batch\x18\x04 \x01(\fR\x05batch\x12$\n" +
 	"\vfirst_epoch\x18\x05 \x01(\x05H\x00R\n" +
 	"firstEpoch\x88\x01\x01\x12\x1d\n" +
-	"\afollows\x18\x06 \x01(\x05H\x01R\afollows\x88\x01\x01B\x0e\n" +
+	"\afollows\x18\x06 \x01(\x05H\x01R\afollows\x88\x01\x01\x125\n" +
+	"\n" +
+	"key_writer\x18\a \x01(\x0e2\x16.millpond.v1.KeyWriterR\tkeyWriterB\x0e\n" +
 	"\f_first_epochB\n" +
 	"\n" +
 	"\b_follows\"j\n" +
@@ -575,7 +639,11 @@ const file_millpond_v1_produce_proto_rawDesc = "" +
 	"\x10NEED_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fNEED_RESULTS\x10\x01\x12\x13\n" +
 	"\x0fNEED_FOLLOW_UPS\x10\x02\x12\x10\n" +
-	"\fNEED_CONTROL\x10\x032Z\n" +
+	"\fNEED_CONTROL\x10\x03*Q\n" +
+	"\tKeyWriter\x12\x1a\n" +
+	"\x16KEY_WRITER_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eKEY_WRITER_SDK\x10\x01\x12\x14\n" +
+	"\x10KEY_WRITER_KAFKA\x10\x022Z\n" +
 	"\x0eProduceService\x12H\n" +
 	"\aProduce\x12\x1b.millpond.v1.ProduceRequest\x1a\x1c.millpond.v1.ProduceResponse(\x010\x012f\n" +
 	"\x0fProducerService\x12S\n" +
@@ -593,34 +661,36 @@ func file_millpond_v1_produce_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_produce_proto_rawDescData
 }
 
-var file_millpond_v1_produce_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_millpond_v1_produce_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_millpond_v1_produce_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_millpond_v1_produce_proto_goTypes = []any{
 	(Acks)(0),                    // 0: millpond.v1.Acks
 	(Need)(0),                    // 1: millpond.v1.Need
-	(*ProduceRequest)(nil),       // 2: millpond.v1.ProduceRequest
-	(*ProduceBatch)(nil),         // 3: millpond.v1.ProduceBatch
-	(*ProduceResponse)(nil),      // 4: millpond.v1.ProduceResponse
-	(*ProduceResult)(nil),        // 5: millpond.v1.ProduceResult
-	(*InitProducerRequest)(nil),  // 6: millpond.v1.InitProducerRequest
-	(*InitProducerResponse)(nil), // 7: millpond.v1.InitProducerResponse
-	(*ErrorDetail)(nil),          // 8: millpond.v1.ErrorDetail
+	(KeyWriter)(0),               // 2: millpond.v1.KeyWriter
+	(*ProduceRequest)(nil),       // 3: millpond.v1.ProduceRequest
+	(*ProduceBatch)(nil),         // 4: millpond.v1.ProduceBatch
+	(*ProduceResponse)(nil),      // 5: millpond.v1.ProduceResponse
+	(*ProduceResult)(nil),        // 6: millpond.v1.ProduceResult
+	(*InitProducerRequest)(nil),  // 7: millpond.v1.InitProducerRequest
+	(*InitProducerResponse)(nil), // 8: millpond.v1.InitProducerResponse
+	(*ErrorDetail)(nil),          // 9: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_produce_proto_depIdxs = []int32{
 	0, // 0: millpond.v1.ProduceRequest.acks:type_name -> millpond.v1.Acks
-	3, // 1: millpond.v1.ProduceRequest.batches:type_name -> millpond.v1.ProduceBatch
+	4, // 1: millpond.v1.ProduceRequest.batches:type_name -> millpond.v1.ProduceBatch
 	1, // 2: millpond.v1.ProduceRequest.need:type_name -> millpond.v1.Need
-	5, // 3: millpond.v1.ProduceResponse.results:type_name -> millpond.v1.ProduceResult
-	8, // 4: millpond.v1.ProduceResult.error:type_name -> millpond.v1.ErrorDetail
-	2, // 5: millpond.v1.ProduceService.Produce:input_type -> millpond.v1.ProduceRequest
-	6, // 6: millpond.v1.ProducerService.InitProducer:input_type -> millpond.v1.InitProducerRequest
-	4, // 7: millpond.v1.ProduceService.Produce:output_type -> millpond.v1.ProduceResponse
-	7, // 8: millpond.v1.ProducerService.InitProducer:output_type -> millpond.v1.InitProducerResponse
-	7, // [7:9] is the sub-list for method output_type
-	5, // [5:7] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	2, // 3: millpond.v1.ProduceBatch.key_writer:type_name -> millpond.v1.KeyWriter
+	6, // 4: millpond.v1.ProduceResponse.results:type_name -> millpond.v1.ProduceResult
+	9, // 5: millpond.v1.ProduceResult.error:type_name -> millpond.v1.ErrorDetail
+	3, // 6: millpond.v1.ProduceService.Produce:input_type -> millpond.v1.ProduceRequest
+	7, // 7: millpond.v1.ProducerService.InitProducer:input_type -> millpond.v1.InitProducerRequest
+	5, // 8: millpond.v1.ProduceService.Produce:output_type -> millpond.v1.ProduceResponse
+	8, // 9: millpond.v1.ProducerService.InitProducer:output_type -> millpond.v1.InitProducerResponse
+	8, // [8:10] is the sub-list for method output_type
+	6, // [6:8] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_produce_proto_init() }
@@ -636,7 +706,7 @@ func file_millpond_v1_produce_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_produce_proto_rawDesc), len(file_millpond_v1_produce_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   2,

@@ -518,6 +518,10 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         "with a group that is going to lose its offsets",
         "start a consumer, or delete the group: millpond group delete GROUP{b}",
     ),
+    "split_keys": (
+        "warning of topics in which a key may be in two partitions",
+        "match the Kafka clients: millpond topic alter TOPIC --config key_hash=HASH{b}; see the runbook",
+    ),
     "records_set_aside": (
         "that had records which the leader lacks",
         'see "Records were set aside" in the runbook',
@@ -572,6 +576,7 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
     "queue_unattended",
     "dead_letters_expire",
     "group_unattended",
+    "split_keys",
     "token_expires",
     "issuer_unreachable",
     "client_certificate",

@@ -26,6 +26,7 @@ WITHOUT_EFFECT: Final = frozenset(
         "key_hash",
         "restoring",
         "schema",
+        "split_keys",
         "timestamp_type",
         "unclean_election",
     }

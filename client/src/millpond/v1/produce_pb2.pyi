@@ -21,6 +21,12 @@ class Need(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     NEED_RESULTS: _ClassVar[Need]
     NEED_FOLLOW_UPS: _ClassVar[Need]
     NEED_CONTROL: _ClassVar[Need]
+
+class KeyWriter(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    KEY_WRITER_UNSPECIFIED: _ClassVar[KeyWriter]
+    KEY_WRITER_SDK: _ClassVar[KeyWriter]
+    KEY_WRITER_KAFKA: _ClassVar[KeyWriter]
 ACKS_UNSPECIFIED: Acks
 ACKS_NONE: Acks
 ACKS_LEADER: Acks
@@ -29,6 +35,9 @@ NEED_UNSPECIFIED: Need
 NEED_RESULTS: Need
 NEED_FOLLOW_UPS: Need
 NEED_CONTROL: Need
+KEY_WRITER_UNSPECIFIED: KeyWriter
+KEY_WRITER_SDK: KeyWriter
+KEY_WRITER_KAFKA: KeyWriter
 
 class ProduceRequest(_message.Message):
     __slots__ = ("acks", "batches", "need")
@@ -41,20 +50,22 @@ class ProduceRequest(_message.Message):
     def __init__(self, acks: _Optional[_Union[Acks, str]] = ..., batches: _Optional[_Iterable[_Union[ProduceBatch, _Mapping]]] = ..., need: _Optional[_Union[Need, str]] = ...) -> None: ...
 
 class ProduceBatch(_message.Message):
-    __slots__ = ("id", "topic_id", "partition", "batch", "first_epoch", "follows")
+    __slots__ = ("id", "topic_id", "partition", "batch", "first_epoch", "follows", "key_writer")
     ID_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     FIRST_EPOCH_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_FIELD_NUMBER: _ClassVar[int]
+    KEY_WRITER_FIELD_NUMBER: _ClassVar[int]
     id: int
     topic_id: bytes
     partition: int
     batch: bytes
     first_epoch: int
     follows: int
-    def __init__(self, id: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., batch: _Optional[bytes] = ..., first_epoch: _Optional[int] = ..., follows: _Optional[int] = ...) -> None: ...
+    key_writer: KeyWriter
+    def __init__(self, id: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., batch: _Optional[bytes] = ..., first_epoch: _Optional[int] = ..., follows: _Optional[int] = ..., key_writer: _Optional[_Union[KeyWriter, str]] = ...) -> None: ...
 
 class ProduceResponse(_message.Message):
     __slots__ = ("throttled_ms", "results")

@@ -218,3 +218,5 @@ ABANDONED_LEVEL: Final = 27
 """A queue remembers that retention has stopped waiting for it (rule Q12)."""
 STARTS_LEVEL: Final = 27
 """A broker records each start in its data directory before it registers (rule 83)."""
+KEY_WRITERS_LEVEL: Final = 27
+"""A topic remembers whether the SDK or a Kafka client has placed its keys (rule 84)."""

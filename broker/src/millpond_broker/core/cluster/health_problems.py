@@ -43,6 +43,7 @@ class HealthProblemKind(enum.StrEnum):
     QUEUE_UNATTENDED = "queue_unattended"
     DEAD_LETTERS_EXPIRE = "dead_letters_expire"
     GROUP_UNATTENDED = "group_unattended"
+    SPLIT_KEYS = "split_keys"
     TOKEN_EXPIRES = "token_expires"  # noqa: S105 - a label
     ISSUER_UNREACHABLE = "issuer_unreachable"
     CLIENT_CERTIFICATE = "client_certificate"
@@ -93,6 +94,7 @@ _DESCRIPTIONS: Final[Mapping[HealthProblemKind, str]] = MappingProxyType(
         HealthProblemKind.QUEUE_UNATTENDED: "a queue has had no worker for weeks",
         HealthProblemKind.DEAD_LETTERS_EXPIRE: "dead letters will soon be deleted",
         HealthProblemKind.GROUP_UNATTENDED: "a group with unread records has long had no members",
+        HealthProblemKind.SPLIT_KEYS: "Kafka clients and the SDK place keys differently; set key_hash",
         HealthProblemKind.ISSUER_UNREACHABLE: "the keys of an issuer cannot be fetched",
         HealthProblemKind.TOKEN_EXPIRES: "programs will soon be locked out",
         HealthProblemKind.CLIENT_CERTIFICATE: "programs will soon be unable to connect",

@@ -32,6 +32,7 @@ LASTING: Final = frozenset(
         HealthProblemKind.QUEUE_UNATTENDED,
         HealthProblemKind.DEAD_LETTERS_EXPIRE,
         HealthProblemKind.GROUP_UNATTENDED,
+        HealthProblemKind.SPLIT_KEYS,
         HealthProblemKind.TOKEN_EXPIRES,
         HealthProblemKind.ISSUER_UNREACHABLE,
         HealthProblemKind.CLIENT_CERTIFICATE,

@@ -32,6 +32,7 @@ from millpond.wire.feature_levels import (
     CLOCKS_LEVEL,
     FEATURE_LEVEL,
     ISSUERS_LEVEL,
+    KEY_WRITERS_LEVEL,
     LEAVING_LEVEL,
     OTHER_KEYS_LEVEL,
     OWNERS_LEVEL,
@@ -47,6 +48,7 @@ from millpond_broker.core.metadata import (
     brokers,
     credentials,
     issuers,
+    key_writers,
     leaving,
     queues,
     replicas,
@@ -82,6 +84,7 @@ from millpond_broker.core.metadata.commands import (
     MoveCluster,
     RaiseFeatureLevel,
     ReassignPartitions,
+    RecordKeyWriter,
     RecordTrim,
     RegisterBroker,
     RemoveIssuer,
@@ -180,6 +183,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     StoreKeys: ISSUERS_LEVEL,
     AddSession: ISSUERS_LEVEL,
     RecordTrim: TRIMS_LEVEL,
+    RecordKeyWriter: KEY_WRITERS_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -206,6 +210,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     AddPartitions: topics.add_partitions,
     SetTopicConfig: topics.set_topic_config,
     RecordTrim: topics.record_trim,
+    RecordKeyWriter: key_writers.record_key_writer,
     ChangePartitions: topics.change_partitions,
     Barrier: _apply_barrier,
     AddVoter: brokers.add_voter,

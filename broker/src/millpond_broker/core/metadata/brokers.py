@@ -11,7 +11,13 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, InvalidRequest, UnsupportedFormat
-from millpond.wire.feature_levels import COMPARISON_LEVEL, FEATURE_LEVEL, POWER_LOSS_LEVEL, REPLICATION_LEVEL
+from millpond.wire.feature_levels import (
+    COMPARISON_LEVEL,
+    FEATURE_LEVEL,
+    KEY_WRITERS_LEVEL,
+    POWER_LOSS_LEVEL,
+    REPLICATION_LEVEL,
+)
 from millpond.wire.names import BROKER_ID_MAX
 from millpond_broker.core.metadata.commands import (
     ID_BYTES,
@@ -38,6 +44,7 @@ from millpond_broker.core.metadata.image import (
     frozen,
 )
 from millpond_broker.core.metadata.incarnations import have_same_boot
+from millpond_broker.core.metadata.key_writers import with_unknown_writers
 from millpond_broker.core.metadata.partition_transitions import (
     after_power_loss,
     after_registration,
@@ -346,6 +353,8 @@ def raise_feature_level(
         key: replace(broker, feature_level=max(broker.feature_level, command.level))
         for key, broker in image.brokers.items()
     }
+    if command.level == KEY_WRITERS_LEVEL:
+        image = with_unknown_writers(image)
     return replace(image, feature_level=command.level, brokers=frozen(brokers)), Applied()
 
 

@@ -631,6 +631,15 @@ class RecordTrim:
     offsets: tuple[tuple[int, int], ...]
 
 
+@dataclass(frozen=True, slots=True)
+class RecordKeyWriter:
+    """Stores that a kind of writer places the keys of a topic, while the topic has this `key_hash`."""
+
+    topic_id: bytes
+    key_hash: str
+    writer: str
+
+
 Command = (
     InitCluster
     | RegisterBroker
@@ -675,6 +684,7 @@ Command = (
     | AddSession
     | MoveCluster
     | RecordTrim
+    | RecordKeyWriter
 )
 """All commands that can be proposed."""
 

@@ -24,6 +24,7 @@ from millpond.wire.feature_levels import (
     FEATURE_LEVEL,
     IDEMPOTENCY_LEVEL,
     KEY_HASH_LEVEL,
+    KEY_WRITERS_LEVEL,
     KEYS_LEVEL,
     REBALANCE_LEVEL,
     RESTORING_LEVEL,
@@ -117,6 +118,11 @@ class TopicConfig:
     key_hash: str = _choice_field("murmur3", *KEY_HASHES, level=KEY_HASH_LEVEL)
     """The hash function that maps keys to partitions. `murmur2` matches the Kafka Java client and is the
     default for topics created by Kafka clients; `crc32` matches librdkafka and confluent-kafka."""
+    split_keys: Literal["reject", "allow"] = _choice_field(
+        "reject", "reject", "allow", level=KEY_WRITERS_LEVEL
+    )
+    """What happens if a Kafka client and the SDK would put a key into different partitions. `reject` rejects
+    the keyed records of whichever writes second. With `allow`, a key's records may be read out of order."""
     key_index: Literal["false", "true"] = _choice_field("false", "false", "true", level=KEYS_LEVEL)
     """If `true`, leaders maintain the in-memory key index that lazy tables require, and delete keys whose
     `ttl` has expired. Requires `cleanup_policy=compact` and `has_grown=false`."""

@@ -172,6 +172,8 @@ def set_topic_config(
     if not 1 <= replicas <= REPLICAS_MAX:
         raise InvalidRequest(reason=f"{replicas} replicas")
     changed = replace(topic, config=config, config_set=config_set, replicas=replicas)
+    if changes_key_hash:
+        changed = replace(changed, key_writers=frozenset())
     if command.min_insync is not None and command.min_insync != topic.min_insync:
         if not 1 <= command.min_insync <= replicas:
             raise InvalidRequest(reason=f"min_insync {command.min_insync} of {replicas} replicas")

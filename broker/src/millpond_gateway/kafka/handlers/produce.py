@@ -188,7 +188,13 @@ async def _start_write(
         batch = batch or await call.gateway.large.run(partial(convert, LARGEST))
         writer = call.gateway.part(Writers).of(client)
         answer = writer.write(
-            topic, partition.index, batch, ACKS[call.request.acks], first_epoch, follows=follows
+            topic,
+            partition.index,
+            batch.data,
+            ACKS[call.request.acks],
+            first_epoch,
+            follows=follows,
+            keys=batch.keys,
         )
     except BatchTooLarge as error:
         return _Outcome(ErrorCode.message_too_large, text=str(error))

@@ -116,9 +116,16 @@ def header_of(data: bytes | memoryview) -> Header:
     return header
 
 
+class Converted(NamedTuple):
+    """A batch in the cluster's format, and its keys, if it has any."""
+
+    data: bytes
+    keys: Sequence[bytes | None]
+
+
 def from_kafka(
     data: bytes | memoryview, header: Header, producer: BatchProducer, bytes_max: int, limits: BatchLimits
-) -> bytes:
+) -> Converted:
     """Convert a Kafka batch to the cluster's format, with this producer id, epoch and sequence. `bytes_max`:
     the largest batch that brokers accept.
 
@@ -159,7 +166,7 @@ def from_kafka(
         # For very small records, the columns are larger than Kafka's format. They compress well.
         found = encode_with(Codec.LZ4)
     check_count(len(found), bytes_max, "bytes as the brokers store it (limits.batch_bytes_max)")
-    return found
+    return Converted(found, keys or ())
 
 
 def refused_records(data: bytes, error: InvalidRecord) -> list[int]:

@@ -662,6 +662,8 @@ class TopicIntake:
             batch = self._reserve(number, size, patience_of(partition, number), granted_bytes)
             if batch is None:
                 raise NoRoomError((value, key, headers, timestamp))
+            if key is not None and self.hashes_keys(partition):
+                batch.is_hashed = True
         fields = batch.fields
         receipt._batch = batch  # noqa: SLF001 - made in this module
         receipt._position = len(fields)  # noqa: SLF001 - as above
@@ -748,6 +750,10 @@ class TopicIntake:
             queue.close_open()
         if self._sticky is queue:
             self._sticky = None
+
+    def hashes_keys(self, partition: int | Partitioner | None) -> bool:
+        """Whether the topic's `key_hash` places a key that is sent with this `partition`."""
+        return partition is None and self._partitioner is None
 
     def partition_of(
         self, value: bytes | None, key: bytes | None, partition: int | Partitioner | None

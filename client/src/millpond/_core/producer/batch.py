@@ -95,6 +95,8 @@ class PendingBatch:
     """Set if the batch was adopted from the fast path. The batch may be in the log under this producer id
     and sequence number, and so must keep them.
     """
+    is_hashed = False
+    """Whether the topic's `key_hash` has chosen the partition for a record (rule 84)."""
     unknown = False
     """Whether some attempt may be in the log, or may still get there. Never reset (rule 8)."""
     last_error: MillpondError | None = None

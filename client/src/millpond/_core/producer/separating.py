@@ -102,6 +102,7 @@ def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> Pen
     )
     part.count = len(indexes)
     part.state = BatchState.READY
+    part.is_hashed = batch.is_hashed
     part.last_error = batch.last_error
     part.root = batch.root or batch
     if batch.root is None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterable
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
@@ -31,6 +32,7 @@ from millpond.wire.errors import (
     Outcome,
     UnknownPartition,
 )
+from millpond.wire.partitioner import has_strays
 
 Acks = Literal["all", "leader", "none"]
 
@@ -135,11 +137,13 @@ class BatchWriter:
         first_epoch: int | None = None,
         *,
         follows: int | None = None,
+        keys: Iterable[bytes | None] = (),
     ) -> asyncio.Future[Written]:
         """Queue a batch for the partition's leader, and return the future of its result.
 
         `first_epoch` is that of the batch's `DelegatedTransaction`. `follows` is the sequence number of an
-        earlier batch that may have been refused, and that this batch must not overtake.
+        earlier batch that may have been refused, and that this batch must not overtake. `keys` are the
+        batch's keys, from which the leader learns whether their sender follows the topic's `key_hash`.
 
         Raises UnknownPartition, NotLeader while the partition has no leader, and BrokerNotReady while too
         many bytes wait for the leader.
@@ -176,6 +180,8 @@ class BatchWriter:
             first_epoch=first_epoch,
             follows=follows,
         )
+        if (count := len(topic.partitions)) > 1 and has_strays(keys, topic.key_placer, partition, [count]):
+            request.key_writer = pb.KEY_WRITER_KAFKA
         answer: asyncio.Future[Written] = self._loop.create_future()
         stream.waiting.append(_PendingWrite(topic.name, request, acks, answer))
         stream.writer.wake()

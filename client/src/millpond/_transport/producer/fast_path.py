@@ -73,7 +73,8 @@ def fast_send(
     broker = view.partitions[partition].leader
     if broker is None or (pooled := pipeline.socket_pool.check_out(broker)) is None:
         return None
-    fast = FastSend(topic, view, partition, broker, pooled, record=record)
+    is_hashed = key is not None and topic.hashes_keys(asked)
+    fast = FastSend(topic, view, partition, broker, pooled, record=record, is_hashed=is_hashed)
     # The producer was closed after `check`, so its last flush may not have seen this send. Nothing is written
     # yet: return the socket.
     if pipeline.closed:
@@ -97,6 +98,7 @@ class FastSend(Exchange):
         pooled: ProduceSocket,
         *,
         record: Record,
+        is_hashed: bool,
     ) -> None:
         if not pooled.producer_id:
             pooled.sequences = {}
@@ -104,6 +106,7 @@ class FastSend(Exchange):
         value, key, headers, timestamp = record
         self.view: Final = view
         self.partition: Final = partition
+        self.is_hashed: Final = is_hashed
         self.position: Final = Position(
             pooled.producer_id, pooled.sequences.get((view.topic_id, partition), 0)
         )
@@ -138,6 +141,8 @@ class FastSend(Exchange):
         item.id = self._socket.last_id
         item.topic_id = self.view.topic_id
         item.partition = self.partition
+        if self.is_hashed:
+            item.key_writer = produce_pb2.KEY_WRITER_SDK
         item.batch = pack_batch(self.columns, codec, producer)
         return request.SerializeToString()
 

@@ -108,6 +108,10 @@ class PartialDelivery(MillpondError, code=ErrorCode.PARTIAL_DELIVERY, status="AB
     outcome = Outcome.UNKNOWN  # for all of this class
     message = "some records of the call were not delivered; see .failed"
 
+    def __str__(self) -> str:
+        first = next(iter(self.failed.values()), None)
+        return super().__str__() + ("" if first is None else f". The first error: {first}")
+
 
 class ClientClosed(MillpondError, code=ErrorCode.CLIENT_CLOSED, status="CANCELLED"):
     """The client, producer, consumer or other object is closed, or is not open yet.

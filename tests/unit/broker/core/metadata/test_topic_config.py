@@ -66,7 +66,7 @@ def test_a_value_past_a_bound_is_refused_by_key_and_says_the_bounds(key: str, en
 
 def test_every_integer_setting_has_its_bounds_tested_here() -> None:
     words = {"flush", "cleanup_policy", "compression", "timestamp_type", "unclean_election", "schema"}
-    words |= {"has_grown", "key_hash", "key_index"}
+    words |= {"has_grown", "key_hash", "key_index", "split_keys"}
     assert {field.name for field in dataclasses.fields(TopicConfig)} == BOUNDS.keys() | words
 
 
