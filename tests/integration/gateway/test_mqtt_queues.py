@@ -325,6 +325,21 @@ async def test_a_bound_queue_has_only_an_explicit_depth(queues, queue, connectio
     await device.leave()
 
 
+@pytest.mark.parametrize("ttl", [None, TTL_SECONDS])
+@pytest.mark.parametrize("options", [{}, {"delay": 0.01}])
+async def test_a_bound_queue_takes_jobs_only_once_its_ttl_is_chosen(queues, queue, connection, ttl, options):
+    device = Device(queues, "admin")
+    await device.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "binds": [queue]}))
+    await device.subscribe(f"$queue/{queue}")
+    assert (await device.send(f"$queue/{queue}", b"early", **options)).reason is ReasonCode.TOPIC_NAME_INVALID
+    await device.ok(f"$admin/queue/{queue}/config", json.dumps({"ttl": ttl}))
+    await device.ok(f"$queue/{queue}", b"job", **options)
+    assert (await device.next()).publish.payload == b"job"
+    (group,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
+    assert group.settings.ttl == ttl
+    await device.leave()
+
+
 async def test_an_older_gateways_bound_queue_loses_only_the_default_depth_and_only_once(
     queues, queue, connection
 ):
@@ -395,7 +410,8 @@ async def test_a_queue_that_cannot_be_made_binds_nothing(queues, queue):
 
 async def test_a_job_that_may_be_lost_is_not_acknowledged(queues, queue, connection, monkeypatch):
     sensor = Device(queues, "sensor", is_v5=False)
-    await sensor.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "binds": [queue]}))
+    wanted = {"name": queue, "partitions": 1, "binds": [queue], "ttl": None}
+    await sensor.ok("$admin/queue/create", json.dumps(wanted))
 
     def fail(*_: object, **__: object) -> None:
         raise InternalError(reason="nobody knows whether it was written")

@@ -123,9 +123,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return bool(self.binds) and "depth" not in self.chosen and self.depth == DEFAULTS.depth
 
     @property
+    def has_ttl_for_copies(self) -> bool:
+        """Whether the queue has the default `ttl` of a queue with bindings, which no client has chosen."""
+        return "ttl" not in self.chosen and self.ttl == TTL_SECONDS
+
+    @property
     def has_default_ttl_without_binds(self) -> bool:
         """Whether the queue has no bindings, and still the default `ttl` of a queue with them."""
-        return not self.binds and "ttl" not in self.chosen and self.ttl == TTL_SECONDS
+        return not self.binds and self.has_ttl_for_copies
 
     def sealed(self, topic: str) -> Settings:
         """Return a copy that has digests in place of the HIDDEN settings."""

@@ -178,6 +178,11 @@ class QueueWriter:
         settings = self._catalog.loaded_settings_of(job.topic)
         if settings is None:
             return None
+        if job.sent_to and settings.binds and settings.has_ttl_for_copies:
+            raise BadName(
+                "a queue with binds drops unfinished messages after 7 days; to send it jobs, first choose its"
+                ' ttl: publish {"ttl": null} or {"ttl": 604800} to $admin/queue/NAME/config'
+            )
         if len(job.payload) > settings.message_bytes:
             raise RecordTooLarge(size_bytes=len(job.payload), limit_bytes=settings.message_bytes)
         return settings.depth
