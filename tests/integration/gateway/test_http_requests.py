@@ -159,6 +159,16 @@ def test_values_are_stored_unchanged(gateway: Gateway, cluster, topic: str, to: 
     assert stored(gateway, topic) == 2 * list(map(json.loads, lines))
 
 
+def test_a_file_of_one_line_is_stored_as_that_line_or_rejected(gateway: Gateway, topic: str, to: str):
+    form = "application/x-www-form-urlencoded"  # curl's default
+    for line in b'{"id":1}\n', b'"hi"', b"null\r\n":
+        gateway.ok("POST", f"{to}?as=values", line, Content_Type=form)
+    assert gateway.call("POST", f"{to}?as=values", b"[3,4]\n", Content_Type=form).status == 415
+    for malformed in b"", b'{"id":NaN}\n{"id":2}\n':
+        assert gateway.call("POST", f"{to}?as=values", malformed, Content_Type=form).status == 400
+    assert stored(gateway, topic) == [{"id": 1}, "hi", None]
+
+
 def test_a_bad_line_is_named_and_nothing_is_stored(gateway: Gateway, topic: str, to: str):
     body = b'{"value": 1}\n\n{"value": 2}, {"value": 3}\n'
     assert "line 3" in gateway.call("POST", to, body, Content_Type="application/jsonl").error["message"]

@@ -50,11 +50,21 @@ def syntax_of(body: bytes, content_type: str, meaning: Meaning | None) -> Syntax
         return "bytes"
     found = _FIRST_BYTE.search(body)
     first = b"" if found is None else found[0]
+    if meaning == "values":
+        return _syntax_of_values(body, content_type, is_list=first == b"[" and not _has_lines(body))
     if is_json or (content_type == FORM_TYPE and first in (b"{", b"[")):
-        return "lines" if (first == b"{" or meaning == "values") and _has_lines(body) else "json"
+        return "lines" if first == b"{" and _has_lines(body) else "json"
     # Without a JSON type, only a list is parsed. An object is stored as one value, even if it looks like a
     # message: {"value": 21.5} may be a sensor's own data.
     return "json" if first == b"[" and (_is_list_of_messages(body) or is_valid(body)) else "bytes"
+
+
+def _syntax_of_values(body: bytes, content_type: str, *, is_list: bool) -> Syntax:
+    """Raises Refusal for a file whose only line is a list, unless its content type says what is meant."""
+    if is_list and content_type != JSON_TYPE and body.endswith(b"\n") and b"\n" not in body.strip():
+        what = f"send {JSON_TYPE} to store each item of this list, or application/x-ndjson to store the line"
+        raise Refusal(415, "UNSUPPORTED_TYPE", what)
+    return "json" if is_list else "lines"
 
 
 def is_valid(text: bytes | memoryview) -> bool:
