@@ -63,7 +63,8 @@ def _replica_count(topic: TopicView) -> int:
 
 def _is_transient(topic: TopicView) -> bool:
     """Whether it is one of the built-in topics for replies, traces and live MQTT messages."""
-    return is_built_in(topic.name) and topic.config.get("flush") == "interval"
+    names = topic.name, topic.name.partition(".")[2]  # the first part may be a tenant's prefix
+    return any(map(is_built_in, names)) and topic.config.get("flush") == "interval"
 
 
 _WEAK_SETTINGS: Final = (
