@@ -8,6 +8,7 @@ from confluent_kafka import KafkaError, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond import Write
+from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidRecord, MillpondError
 
 KEYS = [b"user-%d" % number**3 for number in range(30)]
@@ -103,6 +104,18 @@ async def test_records_without_keys_outlast_the_rejection_of_their_batch(kafka_c
             *(producer.send(name, b"new", key=key) for key in keys), return_exceptions=True
         )
     assert [isinstance(answer, InvalidRecord) for answer in answers] == [key is not None for key in keys]
+
+
+async def test_a_restored_topic_remembers_who_has_placed_its_keys(kafka_cluster, gateways, name, tmp_path):
+    async with kafka_cluster.client() as client, client.producer() as producer:
+        await client.admin.create_topic(name, partitions=3)
+        write_as_kafka(gateways[0], name, "consistent_random")
+        async with opened(str(tmp_path), is_new=True) as store:
+            await back_up(client, store, topics=[name])
+            await client.admin.delete_topic(name)
+            await restore(client, store, topics=[name])
+        with pytest.raises(InvalidRecord):
+            await producer.send(name, b"new", key=KEYS[0])
 
 
 def test_kafka_clients_may_disagree_with_each_other(sync_client, gateways, name):

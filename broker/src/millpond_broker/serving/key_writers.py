@@ -22,7 +22,8 @@ _REASONS: Final = {
     SDK: "Kafka clients place the keys of topic {name!r} differently from its key_hash ({key_hash})."
     " Set key_hash to theirs: crc32 for confluent-kafka and librdkafka, or murmur2 for Java",
     KAFKA: "the SDK places the keys of topic {name!r} by its key_hash ({key_hash}), and this client does not."
-    " Match the client's partitioner and key_hash: crc32 for librdkafka's default, or murmur2 for Java's",
+    " Match the client's partitioner and key_hash: crc32 for librdkafka's default, or murmur2 for Java's."
+    " Another key_hash moves the SDK's keys once, so let consumers catch up first",
 }
 
 

@@ -114,6 +114,6 @@ EXAMPLES: list[Command] = [
     SetAgreedTime(2**41),
     SetBalancing(is_on=True, replace_after_ms=60_000, rate=1 << 20, status="balanced"),
     SetRole("standby", replaces=7, other_cluster_id=bytes(16), other_address="east:7070", request_id=9),
-    RecordKeyWriter(bytes(16), "murmur3", "sdk"),
+    RecordKeyWriter(bytes(16), "murmur3", "placed-by-sdk"),
     RecordTrim(bytes(16), ((0, 7), (3, 2**40))),
 ]

@@ -193,8 +193,6 @@ class TopicImage:
     """The queue groups of the topic, sorted by name (rule Q0)."""
     trimmed_to: Mapping[int, int] = field(default_factory=lambda: frozen({}))
     """By partition, the offset before which an operator has chosen to delete all records (rule G11)."""
-    key_writers: frozenset[str] = frozenset()
-    """The kinds of writers that have placed keys, as in `key_writers.py` (rule 84)."""
 
     def min_insync_of(self, replicas: int) -> int:
         """Return the effective minimum ISR of a partition with this many replicas (rule 6)."""

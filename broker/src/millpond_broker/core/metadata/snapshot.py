@@ -180,11 +180,9 @@ def _to_queues(values: Mapping[str, Mapping[str, str]]) -> Mapping[str, QueueSet
 
 def _topic_values(topic: TopicImage) -> dict[str, Any]:
     trims = {"trimmed_to": [*map(list, topic.trimmed_to.items())]} if topic.trimmed_to else {}
-    writers = {"key_writers": sorted(topic.key_writers)} if topic.key_writers else {}
     return (
         _queue_values("queues", topic.queues)
         | trims
-        | writers
         | {
             "name": topic.name,
             "replicas": topic.replicas,
@@ -237,7 +235,6 @@ def _to_topic(topic_id: str, values: Mapping[str, Any]) -> TopicImage:
         partitions=tuple(_to_partition(partition) for partition in values["partitions"]),
         queues=_to_queues(values.get("queues", {})),
         trimmed_to=frozen(dict(values.get("trimmed_to", ()))),
-        key_writers=frozenset(values.get("key_writers", ())),
     )
 
 

@@ -43,6 +43,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.earlier_values import with_earlier_values
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage, frozen
+from millpond_broker.core.metadata.key_writers import with_writers
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
@@ -172,8 +173,6 @@ def set_topic_config(
     if not 1 <= replicas <= REPLICAS_MAX:
         raise InvalidRequest(reason=f"{replicas} replicas")
     changed = replace(topic, config=config, config_set=config_set, replicas=replicas)
-    if changes_key_hash:
-        changed = replace(changed, key_writers=frozenset())
     if command.min_insync is not None and command.min_insync != topic.min_insync:
         if not 1 <= command.min_insync <= replicas:
             raise InvalidRequest(reason=f"min_insync {command.min_insync} of {replicas} replicas")
@@ -182,7 +181,7 @@ def set_topic_config(
             changed = replace(changed, partitions=tuple(map(with_cleared_elr, topic.partitions)))
     # A standby or a restore sets the earlier values to those of its source.
     if image.feature_level >= DECLARATIONS_LEVEL and EARLIER_NOTE not in named:
-        changed = with_earlier_values(topic, changed)
+        changed = with_earlier_values(topic, with_writers(changed, ()) if changes_key_hash else changed)
     return with_topics(image, [changed]), Applied()
 
 

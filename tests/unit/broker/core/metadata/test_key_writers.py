@@ -39,6 +39,15 @@ def test_only_the_first_kind_is_recorded(first, second):
     assert not split_topics(c.image)
 
 
+def test_a_copy_of_a_topic_has_its_record():
+    source, copy = with_orders(KEY_WRITERS_LEVEL), with_orders(KEY_WRITERS_LEVEL)
+    source.must(RecordKeyWriter(ORDERS, "murmur3", SDK))
+    source.must(SetTopicConfig(ORDERS, (("retention_ms", "1000"),), ()))
+    copy.must(SetTopicConfig(ORDERS, source.image.topics[ORDERS].config_set, ()))
+    copy.must(RecordKeyWriter(ORDERS, "murmur3", KAFKA))
+    assert admitted(copy) == {SDK}
+
+
 def test_another_hash_clears_the_record_and_outdates_those_on_their_way():
     c = with_orders(KEY_WRITERS_LEVEL)
     c.must(RecordKeyWriter(ORDERS, "murmur3", KAFKA))
