@@ -3,7 +3,8 @@
 Most packets are handled as they arrive. Some have to wait for the cluster, and the packets that arrive after
 them wait in a *backlog*. Several messages with QoS 1 and 2 are stored concurrently, but they are acknowledged
 in the order in which they came. When the client closes its side, or opens a newer connection, this connection
-ends only after it has handled its backlog.
+ends only after it has handled its backlog. After a malformed or rejected packet, it first acknowledges the
+messages that are being stored: the client would otherwise resend them with that packet on every connection.
 
 `framing` creates the connection and passes it the client's bytes. `session_pool`, `routing.shares` and the
 queues pass it the messages for the client.
@@ -74,6 +75,8 @@ is published regardless.
 """
 PARTING_SECONDS: Final = 1.0
 """A client is disconnected this long before its JWT expires, if that has to store its session and will."""
+RELEASE_SECONDS: Final = 5.0
+"""How long a client with a rejected message gets to finish the QoS 2 exchanges of its other messages."""
 STORING_BYTES_MAX: Final = 4 << 20
 """Reading also pauses while more than this many bytes of messages are being stored, or wait."""
 PUBACK: Final = b"\x40\x02"
@@ -140,6 +143,8 @@ class Connection:
         self._is_storing = False
         self._has_lost = False
         """Whether a warning has been logged that this client's messages are not stored."""
+        self._rejection: Answer | None = None
+        """Set once the connection has to end for a rejected message. Further messages are then ignored."""
         self._unsaved: list[bytes] = []
         """Packets that wait until the session is stored, so that a QoS 2 exchange survives this gateway.
         Later messages wait here too, to keep their order.
@@ -223,6 +228,8 @@ class Connection:
         except Malformed as error:
             if self._backlog is not None:
                 self._backlog.append(error)
+            elif self._is_storing:
+                self._start_backlog(error)
             else:
                 self._end_as_malformed(error)
         self._pause_or_resume_reading()
@@ -240,7 +247,7 @@ class Connection:
             self._is_read = not is_busy
             self._link.set_reading(is_wanted=self._is_read)
 
-    def _start_backlog(self, packet: Packet) -> None:
+    def _start_backlog(self, packet: Packet | Malformed) -> None:
         """Start a backlog with this packet, and a task that handles the backlog in order."""
         self._backlog = deque((packet,))
         self._draining = self.start_task(self._drain_backlog(self._backlog), "mqtt-client")
@@ -266,6 +273,7 @@ class Connection:
                 if not self._try_handle_now(packet):
                     await self._handle_with_cluster(packet)
             except Malformed as error:
+                await self._wait_for_acknowledgements()
                 self._end_as_malformed(error)
             except Unavailable as error:
                 self.end(Answer(ReasonCode.SERVER_BUSY, str(error)))
@@ -453,11 +461,14 @@ class Connection:
         """Wait until each earlier message of the client is refused, or else is stored and has been offered to
         this pool's subscribers.
         """
+        await self._wait_for_acknowledgements()
+        if self.order.logged is not None:
+            await self.pool.log.wait_until_dispatched(*self.order.logged)
+
+    async def _wait_for_acknowledgements(self) -> None:
         if self._is_storing:
             assert self._acknowledging is not None, "that task is storing"
             await asyncio.wait([self._acknowledging])
-        if self.order.logged is not None:
-            await self.pool.log.wait_until_dispatched(*self.order.logged)
 
     def _accept_disconnect(self, packet: Disconnect) -> None:
         self.session.change_expiry(packet.properties.session_expiry_s)
@@ -584,6 +595,8 @@ class Connection:
 
     def _handle_publish(self, packet: Publish) -> None:
         """Store a message, or forward one with QoS 0."""
+        if self._rejection is not None:
+            return
         publish = self.session.incoming.accept(packet)
         if publish is None:
             # A repeated message with QoS 2. If the first copy is still being stored, its PUBREC follows then.
@@ -609,7 +622,7 @@ class Connection:
             self._storing_bytes -= len(publish.payload)
             if len(self._storing) == RECEIVE_MAX // 2:
                 self._pause_or_resume_reading()
-            if self.is_ended or not publish.qos:
+            if answer is None or self.is_ended or not publish.qos:
                 continue
             self.session.incoming.acknowledged(publish, answer.reason)
             if answer.reason == 0 and not answer.text:
@@ -619,12 +632,21 @@ class Connection:
             kind = Puback if publish.qos == 1 else Pubrec
             self.send(kind(publish.packet_id, answer.reason, properties))
         self._is_storing = False
+        if self._rejection is not None:
+            self._end_after_rejection(self._rejection)
         if not self.is_ended:
             self._pause_or_resume_reading()
 
-    async def _wait_for_store_answer(self, publish: Publish, stored: Awaitable[object]) -> Answer:
-        """Wait until a message is stored, and return the answer. After a transient error the connection ends
-        without an acknowledgement, so that the client sends the message again.
+    def _end_after_rejection(self, answer: Answer) -> None:
+        """End the connection, after a pause if the client has yet to release stored messages with QoS 2."""
+        if any(self.session.incoming.held.values()):
+            self._loop.call_later(RELEASE_SECONDS, self.end, answer)
+        else:
+            self.end(answer)
+
+    async def _wait_for_store_answer(self, publish: Publish, stored: Awaitable[object]) -> Answer | None:
+        """Wait until a message is stored, and return the answer, or None if it must not be acknowledged.
+        After a transient error the connection ends, so that the client sends the message again.
         """
         try:
             outcome = await stored
@@ -645,19 +667,22 @@ class Connection:
             is_final = False
         if is_final or not publish.qos:
             self.session.received.pop(publish.packet_id, None)
-            self._on_message_rejected(publish, answer)
-        else:
-            self.end(answer)
-        return answer
+            return self._reject(publish, answer)
+        self.end(answer)
+        return None
 
-    def _on_message_rejected(self, publish: Publish, answer: Answer) -> None:
-        """Before version 5, every acknowledgement means success, so the connection is closed instead."""
+    def _reject(self, publish: Publish, answer: Answer) -> Answer | None:
+        """Return the answer to send. Before version 5, every acknowledgement means success, so there is none,
+        and the connection is to be closed instead.
+        """
         if publish.qos and not self.is_v5 and not self._pools.options.drops_rejected:
             self.pool.rejections.report(self.id, answer.text)
-            self.end(answer)
-        elif not self._has_lost:
+            self._rejection = answer
+            return None
+        if not self._has_lost:
             self._has_lost = True
             _log.warning("messages of MQTT client %r are not stored: %s", self.id, answer.text)
+        return answer
 
     # --- messages for the client --------------------------------------------------------------------------
 

@@ -23,8 +23,10 @@ from millpond_gateway.mqtt.packets import (
     Disconnect,
     Packet,
     Puback,
+    Pubcomp,
     Publish,
     Pubrec,
+    Pubrel,
     ReasonCode,
     Version,
 )
@@ -61,6 +63,20 @@ class Link:
         self.is_read = is_wanted
 
 
+def connected(link: Link, background: Background, version: Version, publish, options: Options) -> Connection:
+    """A connection whose pool stores messages with `publish`."""
+    client = Connection(link, SimpleNamespace(options=options, background=background, is_closed=False))
+    client.session = MqttSession("c", Connect(client_id="c", version=version))
+    client._reader.version = version
+    client._pool = SimpleNamespace(
+        publish=publish,
+        answer_of=lambda answer: answer,
+        on_client_left=lambda *_, **__: None,
+        rejections=SimpleNamespace(report=lambda *_: None),
+    )
+    return client
+
+
 async def heard(
     version: Version, qos: int, outcome: MillpondError | Answer, *, drops: bool = False
 ) -> list[Packet]:
@@ -73,16 +89,7 @@ async def heard(
 
     async with Background() as background:
         link = Link()
-        pools = SimpleNamespace(options=Options(drops_rejected=drops), background=background, is_closed=False)
-        client = Connection(link, pools)
-        client.session = MqttSession("c", Connect(client_id="c", version=version))
-        client._reader.version = version
-        client._pool = SimpleNamespace(
-            publish=lambda *_: stored(),
-            answer_of=lambda answer: answer,
-            on_client_left=lambda *_, **__: None,
-            rejections=SimpleNamespace(report=lambda *_: None),
-        )
+        client = connected(link, background, version, lambda *_: stored(), Options(drops_rejected=drops))
         client.received(encode(Publish("t", b"x", qos, packet_id=1), version))
         await asyncio.sleep(0)
         while client._is_storing:
@@ -114,6 +121,51 @@ async def test_what_is_refused_does_not_come_again():
 async def test_version_3_acknowledges_a_rejected_message_only_if_the_operator_asks(outcome, qos, kind):
     assert await heard(V3, qos, outcome) == []
     assert await heard(V3, qos, outcome, drops=True) == [kind(1)]
+
+
+async def store_unless_forbidden(_client: Connection, publish: Publish) -> Answer:
+    await asyncio.sleep(0)
+    if publish.topic == "forbidden":
+        raise FORBIDDEN
+    return Answer()
+
+
+@pytest.mark.parametrize(
+    ("topic", "size", "acknowledged"), [("forbidden", 1, [1, 3]), ("t", 2000, [1]), ("t/#", 1, [1])]
+)
+async def test_version_3_gets_an_acknowledgement_for_all_that_is_stored_around_a_rejected_message(
+    topic, size, acknowledged
+):
+    """The client resends the others on every connection, and each time they would be stored again."""
+    stored = []
+
+    def publish(client: Connection, publish: Publish):
+        stored.append(publish.packet_id)
+        return store_unless_forbidden(client, publish)
+
+    contents = [("t", b"before"), (topic, bytes(size)), ("t", b"after")]
+    async with Background() as background:
+        link = Link()
+        client = connected(link, background, V3, publish, Options(packet_bytes_max=1000))
+        sent = [Publish(*each, 1, packet_id=number) for number, each in enumerate(contents, 1)]
+        client.received(b"".join(encode(each, V3) for each in sent))
+        await link.is_closed.wait()
+    assert [number for number in stored if number != 2] == acknowledged
+    assert list(Reader(1000, V3).feed(link.written)) == [Puback(number) for number in acknowledged]
+
+
+async def test_version_3_can_release_a_message_with_qos_2_after_another_was_rejected(monkeypatch):
+    monkeypatch.setattr(connection, "RELEASE_SECONDS", 0.01)
+    async with Background() as background:
+        link = Link()
+        client = connected(link, background, V3, store_unless_forbidden, Options())
+        for number, topic in enumerate(("t", "forbidden"), 1):
+            client.received(encode(Publish(topic, b"x", 2, packet_id=number), V3))
+        while client._is_storing:
+            await asyncio.sleep(0)
+        client.received(encode(Pubrel(1), V3) + encode(Publish("t", b"too late", 1, packet_id=3), V3))
+        await link.is_closed.wait()
+    assert list(Reader(1000, V3).feed(link.written)) == [Pubrec(1), Pubcomp(1)]
 
 
 async def test_the_log_tells_of_a_refusal_that_the_client_cannot_be_told_of(caplog):
