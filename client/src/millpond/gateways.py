@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
+from millpond._core.producer.accumulator import HashedPartition
 from millpond._core.queue_settings import QUEUE_SETTINGS
 from millpond._core.queue_topics import with_priorities
 from millpond._core.tolerance import FaultTolerance, fault_tolerance
@@ -107,6 +108,7 @@ __all__ = [
     "FaultTolerance",
     "GroupDelegate",
     "GroupOffset",
+    "HashedPartition",
     "Headers",
     "Login",
     "NoToken",

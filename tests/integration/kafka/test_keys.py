@@ -10,6 +10,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from millpond import Write
 from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidRecord, MillpondError
+from tests.support.gateway import running
 
 KEYS = [b"user-%d" % number**3 for number in range(30)]
 PARTITIONERS = {"murmur2": "murmur2_random", "crc32": "consistent_random"}
@@ -215,3 +216,29 @@ async def test_a_lazy_table_finds_what_kafka_clients_write(kafka_cluster, gatewa
         )
         async with client.consumer(name, stop="end") as consumer:
             assert {each.key: each.partition async for each in consumer if each.value == b"new"} == placed
+
+
+async def test_a_transaction_cannot_add_a_key_to_a_table_whose_keys_a_kafka_client_places(
+    kafka_cluster, gateways, name
+):
+    async with kafka_cluster.client() as client:
+        await client.admin.create_topic(name, partitions=3, config={"cleanup_policy": "compact"})
+        write_as_kafka(gateways[0], name, "consistent_random")
+        async with client.table(name) as table, client.producer(transactional_id=name) as producer:
+            with pytest.raises(MillpondError, match="key_hash"):
+                async with producer.transaction() as transaction:
+                    transaction.set(table, b"new key", b"new")
+            assert b"new key" not in table
+
+
+@pytest.mark.parametrize("other", [{}, {"key": "chosen", "partition": 0}])
+def test_the_http_gateway_is_rejected_even_if_it_chooses_the_partitions(
+    kafka_cluster, sync_client, gateways, name, other
+):
+    sync_client.admin.create_topic(name, partitions=3)
+    placed = write_as_kafka(gateways[0], name, "consistent_random")
+    messages = [{"value": "other", **other}, *({"value": "new", "key": key.decode()} for key in KEYS)]
+    with running(kafka_cluster.bootstrap) as gateway:
+        results = gateway.call("POST", f"/v1/topics/{name}/messages", messages).json["results"]
+    assert {result["error"]["code"] for result in results[1:]} == {"INVALID_RECORD"}
+    assert places(sync_client, name) == set(placed.items())

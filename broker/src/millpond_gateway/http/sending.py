@@ -26,7 +26,7 @@ from millpond.errors import (
     RecordTooLarge,
     UnknownTopic,
 )
-from millpond.gateways import find_topic
+from millpond.gateways import HashedPartition, find_topic
 from millpond_gateway.http.errors import error_object
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Priority
@@ -87,6 +87,8 @@ class RequestSender:
         self._topic = topic
         self._columns = columns
         self._key = key
+        self._hashed: set[SendOptions] = set()
+        """The calls with a message whose partition `_choose_partitions` has computed from its key."""
         self.results: list[Result] = [_PENDING] * len(columns.values)
         self.error: MillpondError | None = None
 
@@ -178,7 +180,10 @@ class RequestSender:
         for index in ways.pop(SendOptions(None, priority)):
             key = None if keys is None else keys[index]
             partition = anywhere if key is None else topic.partition_for(key)
-            moved.setdefault(SendOptions(partition, priority), []).append(index)
+            way = SendOptions(partition, priority)
+            moved.setdefault(way, []).append(index)
+            if key is not None:
+                self._hashed.add(way)
         for way, indexes in moved.items():
             ways[way] = sorted([*ways.get(way, ()), *indexes])
 
@@ -228,6 +233,8 @@ class RequestSender:
         key = self._key
         if key is not None and number:
             key = f"{key}\0{number}"
+        if way.partition is not None and way in self._hashed:
+            way = way._replace(partition=HashedPartition(way.partition))
         sent: SendResult | None = None
         try:
             producer = await self._gateway.cluster.producer()

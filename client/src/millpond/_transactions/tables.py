@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
-from millpond._core.cluster_view import TopicView
+from millpond._core.producer.accumulator import HashedPartition
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.stored_values import replacing
@@ -82,11 +82,12 @@ class TablePart(Participant):
         if not (changed := draft.of(self).changed):
             return
         write = partial(enqueue_record, producer.topic_with(self.topic, self.encoders), deadline)
-        by_hash = partial(_partition_by_key, await producer.connection.topic(self.topic, deadline))
+        topic = await producer.connection.topic(self.topic, deadline)
         for key, value in changed.items():
-            where = self.partition_of(key)
+            if (where := self.partition_of(key)) is None:  # as a table does, despite any `partitioner`
+                where = HashedPartition(topic.partition_for(key))
             update = replacing(self.values().latest.get(key), value)
-            await write(value=update, key=key, partition=by_hash if where is None else where)
+            await write(value=update, key=key, partition=where)
             for partition, timestamp in self.superseded_of(key) if value is None else ():
                 await write(value=None, key=key, partition=partition, timestamp=timestamp)
 
@@ -100,8 +101,3 @@ class TablePart(Participant):
 
 AnyTable: TypeAlias = HasPart[TablePart]
 """A `Table` from either the asyncio or the synchronous client."""
-
-
-def _partition_by_key(topic: TopicView, key: bytes | None, _value: bytes | None, partitions: int) -> int:
-    """Choose the partition as a table does, whatever `partitioner` the producer has."""
-    return topic.key_placer(key or b"", partitions)

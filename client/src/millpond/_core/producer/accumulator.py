@@ -70,6 +70,12 @@ Partitioner = Callable[[bytes | None, bytes | None, int], int]
 """A function that takes the serialized key and value and the partition count, and returns a partition."""
 
 
+class HashedPartition(int):
+    """A partition that the caller has computed with the topic's `key_hash`, so that rule 84 applies."""
+
+    __slots__ = ()
+
+
 class Preferred:
     """Wraps a partitioner whose choice is only a preference, as for the jobs of tasks.
 
@@ -753,7 +759,7 @@ class TopicIntake:
 
     def hashes_keys(self, partition: int | Partitioner | None) -> bool:
         """Whether the topic's `key_hash` places a key that is sent with this `partition`."""
-        return partition is None and self._partitioner is None
+        return self._partitioner is None if partition is None else type(partition) is HashedPartition
 
     def partition_of(
         self, value: bytes | None, key: bytes | None, partition: int | Partitioner | None
