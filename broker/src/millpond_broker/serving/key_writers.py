@@ -14,7 +14,7 @@ from millpond.wire.partitioner import KEY_HASHES, has_strays
 from millpond.wire.positions import positions_text
 from millpond_broker.core.metadata.commands import RecordKeyWriter
 from millpond_broker.core.metadata.image import TopicImage
-from millpond_broker.core.metadata.key_writers import KAFKA, SDK, is_admitted, may_join
+from millpond_broker.core.metadata.key_writers import KAFKA, SDK, is_admitted, may_join, partition_counts
 from millpond_broker.metadata.proposer import ATTEMPT_SECONDS_MAX, Proposing
 from millpond_broker.schemas.record_checks import POSITIONS_CHARACTERS_MAX
 
@@ -46,7 +46,7 @@ class KeyWriters:
         """
         topic = self._topic_to_check(topic_id, writer)
         keyed = [position for position, key in enumerate(keys) if key is not None]
-        if topic is None or not keyed or (writer == KAFKA and not _are_strays(keys, topic, partition)):
+        if topic is None or not keyed or (writer == KAFKA and not self._are_strays(keys, topic, partition)):
             return
         key_hash = topic.config.key_hash
         if not may_join(topic):
@@ -70,11 +70,7 @@ class KeyWriters:
             return None
         return None if topic.config.restoring or image.role.is_read_only else topic
 
-
-def _are_strays(keys: Sequence[bytes | None], topic: TopicImage, partition: int) -> bool:
-    """Repeat the gateway's test, since the gateway may not know of a new `key_hash` yet. And a Kafka client
-    may use the earlier number of partitions for minutes after a topic has grown.
-    """
-    count = len(topic.partitions)
-    counts = range(1 if topic.config.has_grown == "true" else count, count + 1)
-    return has_strays(keys, KEY_HASHES[topic.config.key_hash], partition, counts)
+    def _are_strays(self, keys: Sequence[bytes | None], topic: TopicImage, partition: int) -> bool:
+        """Repeat the gateway's test, since the gateway or its client may not know of a change yet."""
+        counts = partition_counts(self._metadata.image, topic)
+        return has_strays(keys, KEY_HASHES[topic.config.key_hash], partition, counts)

@@ -25,6 +25,7 @@ from millpond.wire.feature_levels import (
     COMPARISON_LEVEL,
     DEBEZIUM_LEVEL,
     DECLARATIONS_LEVEL,
+    KEY_WRITERS_LEVEL,
     REPLICATION_LEVEL,
 )
 from millpond.wire.names import check_topic_name
@@ -43,7 +44,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.earlier_values import with_earlier_values
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage, frozen
-from millpond_broker.core.metadata.key_writers import with_writers
+from millpond_broker.core.metadata.key_writers import with_growth, with_writers
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
@@ -130,6 +131,8 @@ def add_partitions(
         check_may_grow(topic)
         config_set = _merge_settings(image, topic.config_set, (("has_grown", "true"),), ())
         topic = replace(topic, config=replace(topic.config, has_grown="true"), config_set=config_set)
+    if image.feature_level >= KEY_WRITERS_LEVEL:
+        topic = with_growth(image, topic)
     return with_topics(image, [replace(topic, partitions=topic.partitions + added)]), Applied()
 
 

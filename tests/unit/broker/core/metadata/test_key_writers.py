@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from millpond.wire.feature_levels import KEY_WRITERS_LEVEL
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
+    AddPartitions,
     BrokerStart,
     RaiseFeatureLevel,
     RecordKeyWriter,
     SetTopicConfig,
 )
-from millpond_broker.core.metadata.key_writers import KAFKA, SDK, is_admitted, split_topics
+from millpond_broker.core.metadata.key_writers import (
+    GROWTH_MS,
+    KAFKA,
+    SDK,
+    is_admitted,
+    partition_counts,
+    split_topics,
+)
 from tests.support.builders.metadata import id_of, topic
 from tests.unit.broker.core.metadata.levels import at_level
 
@@ -46,6 +56,14 @@ def test_a_copy_of_a_topic_has_its_record():
     copy.must(SetTopicConfig(ORDERS, source.image.topics[ORDERS].config_set, ()))
     copy.must(RecordKeyWriter(ORDERS, "murmur3", KAFKA))
     assert admitted(copy) == {SDK}
+
+
+def test_earlier_numbers_of_partitions_count_only_for_a_while():
+    c = with_orders(KEY_WRITERS_LEVEL)
+    for count in 2, 3:
+        c.must(AddPartitions(ORDERS, count, ((1,),)))
+    later = replace(c.image, agreed_at_ms=c.image.agreed_at_ms + GROWTH_MS)
+    assert [partition_counts(it, it.topics[ORDERS]) for it in (c.image, later)] == [[4, 2, 3], [4]]
 
 
 def test_another_hash_clears_the_record_and_outdates_those_on_their_way():

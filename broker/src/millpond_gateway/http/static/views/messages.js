@@ -9,7 +9,8 @@ const LIVE_PAUSE_MS = 300; // between two polls, so that a busy topic does not k
 const LIVE_WAIT_SECONDS = 20;
 
 const keyOf = ({ partition, offset }) => `${partition}:${offset}`;
-const isJson = ({ headers }) => headers["content-type"] === "application/json";
+const isJson = ({ headers }) =>
+  (Array.isArray(headers) ? Object.fromEntries(headers) : headers)["content-type"] === "application/json";
 
 // A JSON string keeps its quotes, so that "7" differs from 7.
 function shownValue(message) {
