@@ -37,8 +37,10 @@ MILLPOND_LIMITS__BATCH_BYTES_MAX=1000000
 A broker refuses to start if a section or key is unknown, a value
 is out of range, or settings conflict; the error names the key. Times are in ms, sizes in bytes.
 
-One setting is available only as an environment variable: `MILLPOND_HOLD_FEATURE_LEVEL`
+Two settings are available only as environment variables. `MILLPOND_HOLD_FEATURE_LEVEL`
 [keeps an upgrade reversible](../operate/upgrades.md#try-a-release-before-you-commit-to-it).
+`MILLPOND_DEFAULT_LISTEN` applies if `broker.listen` is not set; the image and the chart set it to
+`0.0.0.0:7070`.
 """
 
 TOPIC_HEAD = """

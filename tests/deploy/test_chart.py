@@ -146,7 +146,7 @@ def test_brokers_know_each_other_by_names_that_need_no_readiness(tmp_path: Path)
     domain = "log-millpond-brokers.shop.svc.cluster.local"
     voters = ",".join(f"{number}@log-millpond-{number}.{domain}:7071" for number in (1, 2, 3))
     assert told["MILLPOND_CLUSTER__VOTERS"] == voters
-    assert told["MILLPOND_BROKER__LISTEN"] == "0.0.0.0:7070"
+    assert told["MILLPOND_DEFAULT_LISTEN"] == "0.0.0.0:7070"
     assert found["Service", "log-millpond-brokers"]["spec"]["publishNotReadyAddresses"]
     assert told["MILLPOND_LIMITS__PRODUCE_BYTES_MAX"] == "268435456"
     assert told["MILLPOND_QUEUES__WEBHOOK_NETWORKS"] == "10.0.0.0/8"

@@ -51,7 +51,7 @@ def _config(service: dict[str, Any]) -> Config:
     """As the broker in it reads it."""
     image = {
         "MILLPOND_BROKER__DATA_DIR": "/var/lib/millpond",
-        "MILLPOND_BROKER__LISTEN": "0.0.0.0:7070",
+        "MILLPOND_DEFAULT_LISTEN": "0.0.0.0:7070",
         "MILLPOND_HTTP__LISTEN": "0.0.0.0:7072",
     }
     assert all(f"{name}={value}" in (IMAGE / "Dockerfile").read_text() for name, value in image.items())

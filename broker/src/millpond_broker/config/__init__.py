@@ -42,6 +42,8 @@ NAMES_MAX: Final = 100
 """The most entries in a setting that is a list of names."""
 SECURED_LISTEN: Final = "0.0.0.0:7070"
 """The default `broker.listen` of a broker that authenticates its clients."""
+DEFAULT_LISTEN_VARIABLE: Final = "MILLPOND_DEFAULT_LISTEN"
+"""The container image's default `broker.listen`. Unlike MILLPOND_BROKER__LISTEN, it yields to a file."""
 
 
 # --- fields ------------------------------------------------------------------------------------------
@@ -142,7 +144,8 @@ class ClusterConfig:
 
     peer_listen: str = _setting(LISTEN, default="0.0.0.0:7071")
     """The listen address for inter-broker traffic. It is opened only if `secret_file` is set. Clients do not
-    use it."""
+    use it. If `broker.listen` and this broker's address in `peer_advertise` or `voters` are both on loopback,
+    the default host is that address's."""
     peer_advertise: str | None = _setting(ADVERTISE, default=None)
     """The address advertised to other brokers. Defaults to this broker's address in `voters`, then to
     `discovery`. Otherwise it is derived from `peer_listen`, as `broker.advertise` is from `listen`."""
@@ -342,6 +345,8 @@ def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, 
     text values, in which several voters are separated by commas. Raises InvalidConfig.
     """
     values: dict[str, Any] = {}
+    if listen := environ.get(DEFAULT_LISTEN_VARIABLE):
+        values["broker.listen"] = _parse_text("broker.listen", listen, f" (in {DEFAULT_LISTEN_VARIABLE})")
     for key, value in _read_file_values(path).items():
         values[key] = _parse(key, value)
     for name, text in sorted(environ.items()):
@@ -384,6 +389,8 @@ def _build_config(values: Mapping[str, Any]) -> Config:
     config = Config(**sections)
     if "broker.listen" not in values:
         config = _with_default_listen(config)
+    if "cluster.peer_listen" not in values:
+        config = _with_default_peer_listen(config)
     _check_discovery(config.cluster)
     _check_voters(config)
     _check_tls(config.tls)
@@ -400,6 +407,17 @@ def _with_default_listen(config: Config) -> Config:
     if config.security.required or requires_certificate:
         return dataclasses.replace(config, broker=dataclasses.replace(config.broker, listen=SECURED_LISTEN))
     return dataclasses.replace(config, is_local_by_default=True)
+
+
+def _with_default_peer_listen(config: Config) -> Config:
+    """Keep the ports for other brokers on loopback if both clients and brokers are told to connect there."""
+    cluster = config.cluster
+    listed = {voter.id: voter.address for voter in cluster.voters}
+    advertised = cluster.peer_advertise or listed.get(config.broker.id)
+    if not advertised or not all(Address.parse(each).is_local for each in (advertised, config.broker.listen)):
+        return config
+    listen = Address.parse(cluster.peer_listen)._replace(host=Address.parse(advertised).host)
+    return dataclasses.replace(config, cluster=dataclasses.replace(cluster, peer_listen=str(listen)))
 
 
 def _read_file_values(path: Path | None) -> dict[str, object]:

@@ -122,10 +122,8 @@ spec:
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: MILLPOND_BROKER__ID
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
-{{- if not (dig "broker" "listen" "" (.Values.broker.config | default dict)) }}
-- name: MILLPOND_BROKER__LISTEN
+- name: MILLPOND_DEFAULT_LISTEN
   value: 0.0.0.0:7070
-{{- end }}
 - name: MILLPOND_BROKER__ADVERTISE
   value: $(POD_NAME).{{ include "millpond.domain" . }}:7070
 - name: MILLPOND_CLUSTER__PEER_ADVERTISE

@@ -175,6 +175,33 @@ def test_an_unsecured_broker_that_others_must_reach_requires_listen(settings: di
     assert load(None, {}, REQUIRED | settings | {"security.required": "true"}).broker.listen == "0.0.0.0:7070"
 
 
+def test_the_default_of_the_image_yields_to_a_listen_setting(tmp_path: Path) -> None:
+    image = {"MILLPOND_DEFAULT_LISTEN": "0.0.0.0:7070"}
+    file = tmp_path / "broker.toml"
+    file.write_text('[broker]\nlisten = "127.0.0.1:8070"')
+    assert load(None, image, REQUIRED | {"cluster.secret_file": "s"}).broker.listen == "0.0.0.0:7070"
+    assert load(file, image, REQUIRED).broker.listen == "127.0.0.1:8070"
+    assert load(None, image | {"MILLPOND_BROKER__LISTEN": "h:1"}, REQUIRED).broker.listen == "h:1"
+
+
+@pytest.mark.parametrize(
+    ("settings", "host"),
+    [
+        ({"cluster.voters": "1@127.0.0.2:7071,2@127.0.0.3:7071"}, "127.0.0.2"),
+        ({"cluster.peer_advertise": "localhost:7071"}, "localhost"),
+        ({"cluster.peer_advertise": "localhost:7071", "cluster.peer_listen": "0.0.0.0:7071"}, "0.0.0.0"),
+        ({"cluster.peer_advertise": "localhost:7071", "broker.listen": "0.0.0.0:7070"}, "0.0.0.0"),
+        ({"cluster.voters": "1@b1:7071,2@b2:7071"}, "0.0.0.0"),
+        ({}, "0.0.0.0"),  # it advertises the machine's host name
+    ],
+)
+def test_the_peer_port_is_on_loopback_if_clients_and_brokers_connect_there(
+    settings: dict[str, str], host: str
+) -> None:
+    config = load(None, {}, LEAST | {"cluster.secret_file": "s"} | settings)
+    assert config.cluster.peer_listen == f"{host}:7071"
+
+
 def test_the_default_advertised_address_has_the_listening_host_and_port() -> None:
     assert loaded(broker__listen="127.0.0.1:0").broker.client_address(4242) == "127.0.0.1:4242"
     assert loaded(broker__listen="[::1]:0").broker.client_address(4242) == "[::1]:4242"
