@@ -211,7 +211,7 @@ kafka:
   enabled: false
   replicas: 2
   # With security.required, several gateways need a token to find each other: a Secret with the key `token`, of a
-  # principal that may administer 'topic:kafka.*' and nothing else. Clients that do not sign in have its rights.
+  # principal that may administer 'topic:kafka.*' and nothing else.
   tokenSecret: ""
   resources:
     requests: {cpu: 250m, memory: 256Mi}

@@ -9,7 +9,8 @@ CHECKSUMS: Final = (
     "a5f6b16d643e4308",  # the gateway, likewise
     "c5b494a6bb7a092d",  # the first broker, with 60 s to stop
     "33f0e044e79a7329",  # further brokers, likewise
-    "93538bb1e6fb3e2f",  # the gateway
+    "93538bb1e6fb3e2f",  # the gateway, when it would have lent a token
+    "aeb60ed5580d6ff8",  # the gateway
     "ad35ad81ffa54b63",  # the first broker
     "f2b213adc732ec9d",  # further brokers
     "c358f96080b41d45",  # the mirror
@@ -90,8 +91,7 @@ StartLimitIntervalSec=0
 
 [Service]
 Type=notify
-# Not the broker's user, so that it can read neither the secret nor the data. It has no token either:
-# callers who do not sign in would get its rights.
+# Not the broker's user, so that it can read neither the secret nor the data. It needs no token.
 DynamicUser=yes
 SupplementaryGroups=millpond
 ExecStart={program} gateway --http {listen} \\
