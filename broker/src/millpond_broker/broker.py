@@ -49,7 +49,7 @@ from millpond_broker.core.cluster.early_warnings import (
     uses_of_access,
 )
 from millpond_broker.core.cluster.events import Decisions, EventBuffer
-from millpond_broker.core.cluster.health_problems import HealthProblemKind
+from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import Command, RegisterBroker
@@ -582,7 +582,7 @@ class Broker:
             uses += [metadata.room.use(image), *uses_of_access(image, now_ms)]
             expiring = expiring_tokens(image.access.tokens.values(), now_ms)
             unreached = unreached_issuers(image)
-            split = split_topics(image)
+            split = first_names(split_topics(image))
         self.health_monitor.announce(HealthProblemKind.SPLIT_KEYS, split)
         self.health_monitor.announce(HealthProblemKind.ISSUER_UNREACHABLE, unreached)
         others = near_limits(uses)

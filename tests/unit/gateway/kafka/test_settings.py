@@ -99,6 +99,7 @@ OTHER_VALUES = {
     "timestamp_type": "append",
     "unclean_election": "true",
     "schema": "id",
+    "split_keys": "allow",
 }
 
 

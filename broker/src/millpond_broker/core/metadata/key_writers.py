@@ -14,7 +14,6 @@ from typing import Final
 
 from millpond.wire.origins import EARLIER_NOTE
 from millpond_broker.core.cluster.clocks import FLOOR_STEP_MS
-from millpond_broker.core.cluster.health_problems import first_names
 from millpond_broker.core.metadata.commands import Pairs, RecordKeyWriter
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.results import Applied
@@ -101,12 +100,10 @@ def with_unknown_writers(image: MetadataImage) -> MetadataImage:
     return with_topics(image, [with_writers(topic, [UNKNOWN]) for topic in topics])
 
 
-def split_topics(image: MetadataImage) -> str:
+def split_topics(image: MetadataImage) -> list[str]:
     """Name the topics that both kinds write to, although no operator has allowed it."""
-    return first_names(
-        [
-            repr(topic.name)
-            for topic in image.topics.values()
-            if {SDK, KAFKA} <= _writers_in(topic.config_set) and topic.config.split_keys == "reject"
-        ]
-    )
+    return [
+        topic.name
+        for topic in image.topics.values()
+        if {SDK, KAFKA} <= _writers_in(topic.config_set) and topic.config.split_keys == "reject"
+    ]

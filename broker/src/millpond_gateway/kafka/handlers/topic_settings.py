@@ -9,7 +9,7 @@ for as long as it still describes the topic.
 
 Tools such as MirrorMaker copy only what is not reported as a default, so a topic of the SDK reports
 `millpond.key_hash=murmur3` as its own. Tools delete every setting that they do not manage. So a request to
-delete `millpond.key_hash`, `millpond.has_grown` or `millpond.flush` leaves the value unchanged.
+delete `millpond.key_hash`, or another one of NOT_RESET, leaves the value unchanged.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ WRITTEN: Final = NOTE + "kafka."
 """The prefix of the notes that hold settings as a client has written them."""
 KEY_HASH: Final = "murmur2"
 """The hash of topics that Kafka's clients create."""
-NOT_RESET: Final = frozenset({"flush", "has_grown", "key_hash"})
+NOT_RESET: Final = frozenset({"flush", "has_grown", "key_hash", "split_keys"})
 """Settings that describe the records that a topic has. Tools delete every setting that they do not manage,
 and MirrorMaker every default of its source, so deleting one of these leaves its value.
 """
@@ -466,6 +466,7 @@ _OWN_DEFAULTS: Final = MappingProxyType(
         "key_index": "false",
         "keys_max": "4000000",
         "schema": "none",
+        "split_keys": "reject",
     }
 )
 """The values of the `millpond.` settings in a topic that a Kafka client creates without settings. A topic

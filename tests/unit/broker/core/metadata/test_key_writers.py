@@ -83,6 +83,6 @@ def test_a_topic_from_before_the_upgrade_takes_both_and_is_reported_until_an_ope
     assert not split_topics(c.image)
     c.must(RecordKeyWriter(ORDERS, "murmur3", KAFKA))
     assert admitted(c) == {SDK, KAFKA}
-    assert split_topics(c.image) == "'orders'"
+    assert split_topics(c.image) == ["orders"]
     c.must(SetTopicConfig(ORDERS, (remedy,), ()))
     assert not split_topics(c.image)
