@@ -70,7 +70,11 @@ RESERVED_WATCHES: Final = {"millpond-gateway": 50, "millpond-cli": 100}
 client ID. A watch is the only stream that they need to show a cluster's status. The gateway also connects for
 its Kafka, MQTT and HTTP clients, so it cannot take the whole reserve.
 """
-_NOTICE_KINDS: Final = (HealthProblemKind.LOSING_GROUND, HealthProblemKind.DUPLICATE_BROKER)
+_NOTICE_KINDS: Final = (
+    HealthProblemKind.LOSING_GROUND,
+    HealthProblemKind.DUPLICATE_BROKER,
+    HealthProblemKind.SPLIT_KEYS,
+)
 """Harmless problems that released clients do not know, and would report as failures in any other field."""
 
 
