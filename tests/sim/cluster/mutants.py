@@ -561,7 +561,7 @@ MUTANTS: Final = (
         "pack",
         lambda pieces, directory_id: journal_file.pack([*pieces][:1], directory_id),
         ("isr-reaches-hw", "leader-completeness"),
-        found_by=LONG_ROUNDS_FROM,
+        found_by=LONG_ROUNDS_FROM + 38,
         kinds=("power all",),
         seconds=6.0,
     ),

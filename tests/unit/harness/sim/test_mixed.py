@@ -33,7 +33,12 @@ def test_a_planted_bug_is_found_by_name(mutant: Mutant, begin_search) -> None:
     mutant.check_applies()
     begin_search()
     seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
-    assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)
+    seen = []
+    for seed in seeds:
+        seen.append(mutant.run(seed).anomaly)
+        if seen[-1] in mutant.anomalies:
+            return
+    pytest.fail(f"the seeds ended with {seen}")
 
 
 @pytest.mark.timeout(600)  # before it fails for something unreached, it makes four runs with all features
