@@ -783,7 +783,7 @@ class TopicIntake:
             if self._avoided is not self.accumulator.avoided:
                 self._find_leaders()
             return self._leaders[number * len(self._leaders) // count]
-        return number
+        return int(number)  # a subclass would reach the results, which JSON encoders treat differently
 
     def sticky(self) -> PartitionQueue:
         """Return the queue for records without a key.
