@@ -139,8 +139,9 @@ def ports_serving(gateway: Gateway, user: tuple[str, str] | None = None) -> set[
     if user is not None:
         settings |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanisms": "PLAIN"}
         settings |= {"sasl.username": user[0], "sasl.password": user[1]}
+    seconds = 30 if "http" in served else 3  # a rejected Kafka client waits for its whole timeout
     with suppress(KafkaException):
-        served |= {"kafka"} if AdminClient(settings).list_topics(timeout=3).topics else set()
+        served |= {"kafka"} if AdminClient(settings).list_topics(timeout=seconds).topics else set()
     return served
 
 
