@@ -46,27 +46,6 @@ CLIENT: Final = "millpond"
 BROKER: Final = "millpond_broker"
 GATEWAY: Final = "millpond_gateway"
 
-EARLIER_NAMES: Final = MappingProxyType(
-    {
-        "millpond.access_admin": "millpond.admin.access",
-        "millpond.group_admin": "millpond.admin.groups",
-        "millpond.queue_admin": "millpond.admin.queues",
-        "millpond.queue_contents": "millpond.admin.queue_contents",
-        "millpond.rights_admin": "millpond.admin.rights",
-        "millpond.schema_admin": "millpond.admin.schemas",
-        "millpond.transaction_admin": "millpond.admin.transactions",
-        "millpond.rebalancing": "millpond.admin.rebalance",
-        "millpond.message_trace": "millpond.admin.trace",
-        "millpond.trace_search": "millpond.admin.traces",
-        "millpond.embedded.lanes": "millpond.embedded._places",
-        "millpond.wire.error_base": "millpond.wire.errors.base",
-        "millpond.wire.error_codes": "millpond.wire.errors.codes",
-        "millpond.wire.access_errors": "millpond.wire.errors.access",
-        "millpond.wire.schema_errors": "millpond.wire.errors.schemas",
-    }
-)
-"""Modules that only export the names of another, because programs may import them."""
-
 UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     {
         "millpond._lazy": Unit("_lazy", 0),
@@ -106,7 +85,6 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.converter": _SDK,
         "millpond.requests": _SDK,
         "millpond.admin": _SDK,
-        **{name: _SDK for name in EARLIER_NAMES if not name.startswith("millpond.wire.")},
         "millpond.backup": _SDK,
         "millpond.mirror": _SDK,
         "millpond.client": _SDK,

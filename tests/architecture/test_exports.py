@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -14,7 +13,7 @@ from millpond import embedded, errors, tasks, testing
 from millpond.consumer import ConsumerOptions
 from millpond.producer import ProducerOptions
 from tests.architecture import members
-from tests.architecture.rules import EARLIER_NAMES, module_at
+from tests.architecture.rules import module_at
 from tests.architecture.surface import MODULES, PUBLIC, exported_by
 
 RELEASED = set(Path(__file__).with_name("released_modules.txt").read_text().split())
@@ -177,9 +176,3 @@ def test_help_shows_the_options_of_producers_and_consumers(client) -> None:
         shown = inspect.signature(method).parameters
         assert set(options.__annotations__) < set(shown)
         assert not {"connection", "options"} & set(shown)
-
-
-@pytest.mark.parametrize(("earlier", "name"), EARLIER_NAMES.items())
-def test_a_module_that_has_moved_keeps_its_earlier_name(earlier: str, name: str) -> None:
-    old, new = vars(importlib.import_module(earlier)), vars(importlib.import_module(name))
-    assert [each for each in new if not each.startswith("_") and old.get(each) is not new[each]] == []

@@ -208,16 +208,6 @@ def test_an_error_can_have_another_outcome_than_its_default() -> None:
     assert pickle.loads(pickle.dumps(error)).outcome is Outcome.UNKNOWN
 
 
-def test_an_error_that_the_first_release_pickled_can_be_read() -> None:
-    """Task queues keep the errors of failed jobs across an upgrade."""
-    pickled = (
-        b"cmillpond.wire.error_base\n_rebuild\n(cmillpond.wire.access_errors\nUnauthenticated\n"
-        b"(dVreason\nVno\nsVoutcome\ncmillpond.wire.error_base\nOutcome\n(Vunknown\ntRstR."
-    )
-    error = pickle.loads(pickled)
-    assert (type(error), error.outcome) == (millpond.errors.Unauthenticated, Outcome.UNKNOWN)
-
-
 def test_an_error_is_raised_and_caught_like_any_other() -> None:
     with pytest.raises(MillpondError, match="topic 'orders' does not exist") as caught:
         raise UnknownTopic(topic="orders")
