@@ -14,7 +14,7 @@ from millpond.wire.errors import CorruptBatch, OutOfOrderSequence, QueueFull
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers import replication_messages
 from millpond_broker.peers.port import Purpose
-from millpond_broker.serving.produce import Batch
+from millpond_broker.serving.produce_admission import Batch
 from millpond_broker.storage.log import Log
 from tests.sim.cluster.peers import through_codecs
 from tests.sim.cluster.script import play, values_of, within

@@ -9,8 +9,8 @@ import pytest
 from millpond.wire.batch import encode_batch
 from millpond_broker.core.replication import bulk_window
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.serving import bulk_queue, fetch, produce
-from millpond_broker.serving.produce import TURN_BATCHES, Batch
+from millpond_broker.serving import bulk_queue, fetch, produce_admission
+from millpond_broker.serving.produce_admission import TURN_BATCHES, Batch
 from tests.sim.cluster.script import play, within
 
 LARGE, SMALL = 2000, 10
@@ -19,7 +19,7 @@ LARGE, SMALL = 2000, 10
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(produce, "BULK_BYTES", LARGE)
+    monkeypatch.setattr(produce_admission, "BULK_BYTES", LARGE)
     monkeypatch.setattr(fetch, "BULK_BYTES", LARGE)
     monkeypatch.setattr(bulk_queue, "SLICE_BYTES", LARGE)
     monkeypatch.setattr(bulk_window, "WINDOW_BYTES_MIN", LARGE)

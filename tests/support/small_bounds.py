@@ -28,7 +28,7 @@ from millpond_broker.replication import (
     log_tasks,
     replica_manager,
 )
-from millpond_broker.serving import bulk_queue, fetch, produce
+from millpond_broker.serving import bulk_queue, fetch, produce_admission
 from millpond_broker.storage import journal, shared_sync
 
 SMALL_BOUNDS = (
@@ -158,7 +158,7 @@ def bulk_traffic(seed: int) -> Iterator[None]:
         if seed >= BULK_TRAFFIC_FROM and random.random() < 0.75:
             bulk_bytes = random.choice((1, 150, 600))
             for each in (
-                (produce, "BULK_BYTES", bulk_bytes),
+                (produce_admission, "BULK_BYTES", bulk_bytes),
                 (fetch, "BULK_BYTES", bulk_bytes),
                 (bulk_queue, "SLICE_BYTES", random.choice((1, 10_000))),
                 (bulk_window, "WINDOW_BYTES_MIN", random.choice((1, 2000))),

@@ -93,7 +93,8 @@ from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.fetch_memory import FetchMemory
 from millpond_broker.serving.key_writers import KeyWriters
 from millpond_broker.serving.new_work import check_space
-from millpond_broker.serving.produce import Batch, ProduceSession
+from millpond_broker.serving.produce import ProduceSession
+from millpond_broker.serving.produce_admission import Batch
 from millpond_broker.serving.produce_backlog import Backlog
 from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.standby.roles import Roles

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import Producer
-from millpond_broker.serving.produce import TURN_BATCHES
+from millpond_broker.serving.produce_admission import TURN_BATCHES
 from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import Served

@@ -18,7 +18,8 @@ from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import MillpondError, Outcome
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers.port import StreamClosed
-from millpond_broker.serving.produce import Batch, Result
+from millpond_broker.serving.produce import Result
+from millpond_broker.serving.produce_admission import Batch
 from tests.sim.cluster.clients import Client, NoAnswer, partition_name
 from tests.sim.cluster.network import End
 from tests.sim.cluster.ports import EPOCH_MS

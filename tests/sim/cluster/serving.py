@@ -12,7 +12,8 @@ from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers.port import StreamClosed
 from millpond_broker.serving.fetch import NOTHING, Fetched
-from millpond_broker.serving.produce import Batch, Result
+from millpond_broker.serving.produce import Result
+from millpond_broker.serving.produce_admission import Batch
 from tests.sim.cluster.network import End
 from tests.support.sessions import taken
 

@@ -32,8 +32,6 @@ PERSIST_SECONDS: Final = 8.0
 EXPIRE_SECONDS: Final = 15.0
 """How long a claim lasts without another attempt. A process that is locked out tries every five seconds."""
 PING_SECONDS_MAX: Final = 1.0
-DUPLICATE: Final = "two processes claim broker"
-"""The start of each description. The process that is locked out recognizes its rejection by these words."""
 
 
 @dataclass(slots=True)

@@ -22,8 +22,7 @@ from millpond.wire.errors import (
     StorageFull,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL, STARTS_LEVEL
-from millpond_broker.cluster.duplicates import DUPLICATE
+from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
 from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.cluster.starts import Starts
@@ -32,7 +31,7 @@ from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, Metada
 from millpond_broker.core.metadata.commands import Barrier, RegisterBroker, StopBroker
 from millpond_broker.core.metadata.image import UNKNOWN_ADDRESS
 from millpond_broker.core.metadata.replicas import running
-from millpond_broker.metadata.proposer import Metadata
+from millpond_broker.metadata.proposer import Duplicate, Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Ping, Pong
 from millpond_broker.peers.port import PeerStreams
@@ -128,7 +127,7 @@ class Membership:
 
         while True:
             await self.metadata.wait(is_forgotten)
-            with suppress(BrokerNotReady, OperationTimeout):
+            with suppress(BrokerNotReady, Duplicate, OperationTimeout):
                 await self.metadata.propose(replace(registration, cuts=()), REGISTER_SECONDS_MAX)
             await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
 
@@ -160,13 +159,13 @@ class Membership:
                 if is_plain:  # these fields exist only from REPLICATION_LEVEL on
                     command = replace(registration, feature_level=0, previous_epoch=0, cuts=())
                 await self.metadata.propose(command, REGISTER_SECONDS_MAX)
-            except (BrokerNotReady, OperationTimeout, StorageFailed, StorageFull) as error:
+            except (BrokerNotReady, Duplicate, OperationTimeout, StorageFailed, StorageFull) as error:
                 if str(error) != logged_reason:
                     logged_reason = str(error)
-                    level = logging.WARNING if DUPLICATE in logged_reason else logging.INFO
+                    level = logging.WARNING if isinstance(error, Duplicate) else logging.INFO
                     event(_log, level, "not_registered_yet", broker=self.broker_id, reason=logged_reason)
-                if DUPLICATE in logged_reason:
-                    await self._yield_to_duplicate()
+                if isinstance(error, Duplicate) and self.starts is not None:
+                    await self.starts.disown()  # the registered start runs while this one has the lock
                 await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
             except UnsupportedFormat:
                 # Try again only if the plain form was chosen from an outdated image. That happens because a
@@ -180,14 +179,6 @@ class Membership:
         if self.starts is not None:
             image = self.metadata.image if self.is_alone else await self._fetch_latest_metadata()
             await self.starts.record(image.brokers.get(self.broker_id), is_alone=self.is_alone)
-
-    async def _yield_to_duplicate(self) -> None:
-        """Mark the directory as an old copy: the registered start has responded while this one had the lock.
-
-        An earlier controller tells processes apart only by address, so its report proves nothing.
-        """
-        if self.starts is not None and self.metadata.image.feature_level >= STARTS_LEVEL:
-            await self.starts.disown()
 
     async def _check_hold(self, hold: int) -> None:
         image = await self._fetch_latest_metadata()

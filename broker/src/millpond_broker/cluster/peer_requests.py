@@ -239,7 +239,7 @@ class PeerRequests:
         if isinstance(command, RegisterBroker) and self.duplicates is not None:
             duplicate = self.duplicates.note_attempt(command)
             if duplicate:  # it would be rejected anyway; this way, its log shows both addresses
-                return Proposed(NotApplied(duplicate), metadata.log.leader)
+                return Proposed(NotApplied(duplicate, is_duplicate=True), metadata.log.leader)
         if isinstance(command, Barrier) and peer.broker_id == metadata.log.leader:
             # A duplicate of the controller cannot connect to it, and needs a barrier before it registers.
             with suppress(MillpondError):

@@ -65,6 +65,10 @@ class Deposed(Exception):
     """This broker is no longer the controller of the epoch."""
 
 
+class Duplicate(Exception):
+    """The broker cannot register, because another process is running under its id."""
+
+
 class Metadata:
     """This broker's access to the cluster's metadata: it reads the local image, and sends changes to the Raft
     leader. Implements `Proposing`.
@@ -252,7 +256,7 @@ class Metadata:
 
     async def _propose_until_decided(self, envelope: Envelope, attempts: _Attempts, since: int) -> Ok:
         """Repeat a proposal until it is decided. Raises BrokerNotReady or OperationTimeout if the leader
-        cannot replicate it.
+        cannot replicate it, and Duplicate.
         """
         while True:
             self._check_remembered(attempts, since)
@@ -266,6 +270,8 @@ class Metadata:
                 outcome, is_final = await self._send_to_leader(envelope, attempts)
             if isinstance(outcome, Ok):
                 return outcome
+            if isinstance(outcome, NotApplied) and outcome.is_duplicate:
+                raise Duplicate(outcome.reason)
             attempts.record_failure(outcome)
             if is_final and isinstance(outcome, NotApplied):
                 raise attempts.error()  # a repetition would be declined too

@@ -35,41 +35,15 @@ from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
-from millpond_broker.serving.bulk_queue import BULK_BYTES, Ticket
+from millpond_broker.serving.produce_admission import OPEN, QUEUED, TURN_BATCHES, Admission, Batch, size_of
 from millpond_broker.serving.key_writers import KeyWriters
 from millpond_broker.serving.produce_backlog import Backlog
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
 """The number of unsent results at which the broker stops reading from a stream whose client does not read."""
-TURN_BATCHES: Final = 64
-"""How many batches of one message are appended in one turn of the event loop, before other tasks may run.
-Each batch costs a write, and then as much again in pushes and acknowledgements. This many batches
-without a response in between are bulk traffic, however small they are."""
-BATCH_COST_BYTES: Final = 16 << 10
-"""What each batch adds to the size of a turn: about the bytes that take as long to append."""
 
-_DATA: Final = attrgetter("data")
 _SIZE: Final = attrgetter("size_bytes")
-
-
-@dataclass(slots=True)
-class Batch:
-    """One batch of a request. The client chooses the `id`."""
-
-    id: int
-    topic_id: bytes
-    partition: int
-    data: bytes
-    first_epoch: int | None = None
-    """For a delegated producer: the epoch since which its sequence numbers continue across its transactions
-    (rule 26). See `Producers.check`.
-    """
-    follows: int | None = None
-    """The sequence number of an earlier batch, which this one must not overtake (rule 18)."""
-    need: Need = "new work"
-    key_writer: str | None = None
-    """The kind of writer that has placed the batch's keys, if that matters (rule 84)."""
 
 
 @dataclass(eq=False, slots=True)
@@ -134,19 +108,7 @@ class ProduceSession:
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
         self.key_writers: KeyWriters | None = None
-        self._unappended: deque[Batch] = deque()
-        """The batches of the last message that `room` has yet to append. They need a check, or came
-        after the first TURN_BATCHES of their message.
-        """
-        self._queued: Sequence[Batch] = ()
-        """The batches of the last message, while it waits for its turn."""
-        self._turn_bytes = 0
-        """The size of the turn that the stream has to get before it continues, or 0."""
-        self._ticket: Final = Ticket(self._wake_reader)
-        self._burst_batches = 0
-        """The number of batches that were received since the last response or turn."""
-        self._is_bulk = False
-        """Whether the last message needed a turn."""
+        self._admission: Final = Admission(backlog, self._wake_reader)
         # The acks of the last message, and its time of arrival.
         self._acks = Acks.ALL
         self._received_at = 0.0
@@ -171,7 +133,7 @@ class ProduceSession:
         """Whether the next message may be read without a call of `room`."""
         backlog = self._backlog
         return (
-            not (self._unappended or self._turn_bytes)
+            self._admission.state is OPEN
             and self._unanswered_bytes < backlog.limits.stream_bytes_max
             and len(self._results) < RESULTS_UNREAD_MAX
             and backlog.unanswered_bytes < backlog.limits.total_bytes_max
@@ -179,9 +141,9 @@ class ProduceSession:
 
     async def room(self) -> None:
         """Append the rest of the last message, and wait until the next message may be read."""
-        while self._is_held_back():  # noqa: ASYNC110 - no event tells this stream that the stall is over
+        while self._admission.is_held_back:  # noqa: ASYNC110 - no event tells this stream that the stall is over
             await asyncio.sleep(self._backlog.window.target_seconds)
-        while self._turn_bytes and not self._take_turn():
+        while self._admission.needs_turn and not self._take_turn():
             self._has_room = asyncio.Event()
             await self._has_room.wait()
         await self._append_rest_of_message()
@@ -197,39 +159,21 @@ class ProduceSession:
         """Append the batches of one message to their partitions, immediately or in the next call of `room`.
         `take` returns the results, unless `acks` is NONE.
         """
-        assert not self._unappended, "the next message is read after `room`"
-        assert not self._turn_bytes, "the next message is read after `room`"
+        admission = self._admission
+        admission.receive(batches, may_wait=acks is not Acks.NONE)  # see `_count_appendable`
         self._acks = acks
         self._received_at = self._clock.monotonic()
-        self._burst_batches += len(batches)
-        size_bytes = sum(map(len, map(_DATA, batches)))
-        self._is_bulk = size_bytes >= BULK_BYTES or self._burst_batches >= TURN_BATCHES
-        if not self._is_bulk:
+        if admission.state is not QUEUED:
             self._start_appending(batches)
-            return
-        self._turn_bytes = size_bytes + BATCH_COST_BYTES * self._burst_batches
-        self._burst_batches = 0
-        if acks is Acks.NONE:  # it takes its turn afterwards; see `_count_appendable`
-            self._start_appending(batches)
-        else:
-            self._queued = batches
-        if not self._is_held_back():
+        if admission.is_bulk and not admission.is_held_back:
             self._take_turn()
-
-    def _is_held_back(self) -> bool:
-        """Whether the queued message may not ask for a turn yet, because it is for a stalled partition."""
-        if not self._queued or self._ticket.is_waiting or self._ticket.has_turn:
-            return False
-        return self._backlog.holds_back((batch.topic_id, batch.partition) for batch in self._queued)
 
     def _take_turn(self) -> bool:
         """Start to append the queued message if the stream has its turn, and return whether it has."""
-        if not self._backlog.bulk_queue.take_turn(self._ticket, self._turn_bytes):
-            return False
-        batches, self._queued = self._queued, ()
-        self._turn_bytes = 0
-        self._start_appending(batches)
-        return True
+        batches = self._admission.take_turn()
+        if batches is not None:
+            self._start_appending(batches)
+        return batches is not None
 
     def _wake_reader(self) -> None:
         if self._has_room is not None:
@@ -242,8 +186,7 @@ class ProduceSession:
             if (checks := self.checks) is not None:  # no batch waits for the schema check of another topic
                 batches = sorted(batches, key=lambda batch: checks.are_needed(batch.topic_id))
                 count = self._count_appendable(batches)
-            self._unappended.extend(batches[count:])
-            self._backlog.add(sum(len(batch.data) for batch in self._unappended))
+            self._admission.put_off(batches[count:])
         self._append(batches[:count])
 
     def _count_appendable(self, batches: Iterable[Batch]) -> int:
@@ -271,11 +214,10 @@ class ProduceSession:
         the next message is read only afterwards (rule C2).
         """
         in_this_turn = 0
-        while self._unappended:
-            count = self._count_appendable(self._unappended)
-            error = None if count else await self._check(self._unappended[0])
-            batches = [self._unappended.popleft() for _ in range(count or 1)]
-            self._backlog.remove(sum(len(batch.data) for batch in batches))
+        while rest := self._admission.rest:
+            count = self._count_appendable(rest)
+            error = None if count else await self._check(rest[0])
+            batches = self._admission.take_from_rest(count or 1)
             if error is None:
                 self._append(batches)
             elif self._error is None:
@@ -314,7 +256,7 @@ class ProduceSession:
         coalescer = self._partitions.coalescer
         now_ms = self._clock.now_ms()
         arrival = (self._received_at, now_ms - int(1000 * (self._clock.monotonic() - self._received_at)))
-        has_space = self.has_space(sum(map(len, map(_DATA, batches))))
+        has_space = self.has_space(size_of(batches))
         allowed_topic_id = None
         has_depth = False
         for batch in batches:
@@ -350,7 +292,7 @@ class ProduceSession:
             self._unanswered_bytes += result.size_bytes
             self._backlog.unanswered_bytes += result.size_bytes
             # A batch that is already acknowledged waits for no disk or follower.
-            if self._is_bulk and not (result.appended is not None and result.appended.settled):
+            if self._admission.is_bulk and not (result.appended is not None and result.appended.settled):
                 result.window_key = partition.key
                 self._backlog.window.add(partition.key, result, result.size_bytes, self._clock.monotonic())
 
@@ -421,7 +363,7 @@ class ProduceSession:
         now = self._clock.monotonic()
         size_bytes = sum(map(_SIZE, settled))
         self._unanswered_bytes -= size_bytes
-        self._burst_batches = 0
+        self._admission.note_response()
         for result in settled:
             if result.window_key is not None:
                 self._backlog.window.remove(result.window_key, result, now)
@@ -482,12 +424,7 @@ class ProduceSession:
         """Discard the results after the stream has ended. Appended batches stay appended."""
         self._closed = True
         self._results.clear()
-        self._backlog.bulk_queue.leave(self._ticket)
-        self._queued = ()
-        self._turn_bytes = 0
-        for batch in self._unappended:
-            self._backlog.remove(len(batch.data))
-        self._unappended.clear()
+        self._admission.close()
 
 
 def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -> None:

@@ -56,8 +56,11 @@ class Backlog:
         return self.unanswered_bytes < self.limits.total_bytes_max
 
     def _seconds_closed_to_bulk(self, slice_bytes: int) -> float:
-        if self.has_room and self.window.has_room(self._clock.monotonic(), slice_bytes):
-            return 0.0
+        if self.has_room:
+            now = self._clock.monotonic()
+            self.window.update(now, slice_bytes)
+            if self.window.has_room(now, slice_bytes):
+                return 0.0
         return self.window.stalled_seconds / 2  # a partition that stalls makes room without any event
 
     def holds_back(self, partitions: Iterable[Hashable]) -> bool:

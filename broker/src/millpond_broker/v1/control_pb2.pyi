@@ -103,10 +103,12 @@ class ControlCommitted(_message.Message):
     def __init__(self, index: _Optional[int] = ..., applied: _Optional[_Union[ControlValue, _Mapping]] = ..., refused: _Optional[_Union[ControlRefused, _Mapping]] = ...) -> None: ...
 
 class ControlNotApplied(_message.Message):
-    __slots__ = ("reason",)
+    __slots__ = ("reason", "is_duplicate")
     REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_DUPLICATE_FIELD_NUMBER: _ClassVar[int]
     reason: str
-    def __init__(self, reason: _Optional[str] = ...) -> None: ...
+    is_duplicate: bool
+    def __init__(self, reason: _Optional[str] = ..., is_duplicate: bool = ...) -> None: ...
 
 class ControlUnknown(_message.Message):
     __slots__ = ("reason", "sequence")

@@ -10,7 +10,8 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Partition
-from millpond_broker.serving.produce import Batch, ProduceSession
+from millpond_broker.serving.produce import ProduceSession
+from millpond_broker.serving.produce_admission import Batch
 from millpond_broker.serving.produce_backlog import Backlog, ProduceLimits
 from millpond_broker.system import SystemClock
 from tests.support.builders.storage import batch

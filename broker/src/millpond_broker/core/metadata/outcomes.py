@@ -23,6 +23,8 @@ class NotApplied:
     """The command was not committed and never will be, so it can be proposed again."""
 
     reason: str
+    is_duplicate: bool = False
+    """The command registers a broker, and another process is running as that broker (rule 83)."""
 
 
 @dataclass(frozen=True, slots=True)

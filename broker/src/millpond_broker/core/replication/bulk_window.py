@@ -51,7 +51,7 @@ class BulkWindow:
         self.limit_bytes: float = WINDOW_BYTES_MIN
         self._partitions: dict[Hashable, _PartitionWrites] = {}
         self._used_bytes = 0
-        """What `has_room` has last counted, plus the writes that were added since."""
+        """What `update` has last counted, plus the writes that were added since."""
         self._probes: deque[float] = deque(maxlen=PROBES)
         self._base_seconds = 0.0
         self._next_probe_at = -math.inf
@@ -75,16 +75,20 @@ class BulkWindow:
         oldest = next(iter(pending.writes.values()))
         return now - oldest.admitted_at >= self.stalled_seconds
 
-    def has_room(self, now: float, admitted_bytes: int = 0) -> bool:
-        """Whether another request may be admitted, after `admitted_bytes` that may not be added yet."""
+    def update(self, now: float, admitted_bytes: int = 0) -> None:
+        """Count the writes that are not stalled, and note whether the window is full. Call this before
+        `has_room`, with the same arguments.
+        """
         self._used_bytes = sum(
             pending.size_bytes for key, pending in self._partitions.items() if not self.is_stalled(key, now)
         )
+        self._was_full |= self._used_bytes + admitted_bytes >= self.limit_bytes
+
+    def has_room(self, now: float, admitted_bytes: int = 0) -> bool:
+        """Whether another request may be admitted, after `admitted_bytes` that may not be added yet."""
         used_bytes = self._used_bytes + admitted_bytes
-        is_full = used_bytes >= self.limit_bytes
-        self._was_full |= is_full
         is_draining = self._was_full and now >= self._next_probe_at and used_bytes > 0
-        return not (is_full or is_draining)
+        return used_bytes < self.limit_bytes and not is_draining
 
     def add(self, partition: Hashable, write: Hashable, size_bytes: int, now: float) -> None:
         """Count a write until it is removed."""

@@ -139,10 +139,9 @@ def _encode_proposed(m: Proposed) -> pb.ControlProposed:
         case Ok(index, Refused() as refused):
             ok = pb.ControlCommitted(index=index, refused=_encode_refused(refused))
             return pb.ControlProposed(leader=m.leader, ok=ok)
-        case NotApplied(reason):
-            return pb.ControlProposed(
-                leader=m.leader, not_applied=pb.ControlNotApplied(reason=escaped(reason))
-            )
+        case NotApplied(reason, is_duplicate):
+            not_applied = pb.ControlNotApplied(reason=escaped(reason), is_duplicate=is_duplicate)
+            return pb.ControlProposed(leader=m.leader, not_applied=not_applied)
         case Unknown(reason, sequence):
             unknown = pb.ControlUnknown(reason=escaped(reason), sequence=sequence)
             return pb.ControlProposed(leader=m.leader, unknown=unknown)
@@ -155,7 +154,7 @@ def _decode_proposed(m: pb.ControlProposed) -> Proposed:
         case "ok":
             outcome = Ok(m.ok.index, _decode_result(m.ok))
         case "not_applied":
-            outcome = NotApplied(m.not_applied.reason)
+            outcome = NotApplied(m.not_applied.reason, m.not_applied.is_duplicate)
         case "unknown":
             outcome = Unknown(m.unknown.reason, m.unknown.sequence)
         case _:

@@ -13,6 +13,11 @@ RATE = 200e6
 """The bytes per second that the bottleneck passes."""
 
 
+def has_room(window, now):
+    window.update(now)
+    return window.has_room(now)
+
+
 def run(delay_at, seconds=20.0):
     """Write whenever there is room, through the bottleneck and then a delay. Return the share of RATE and the
     median latency of the last quarter.
@@ -20,7 +25,7 @@ def run(delay_at, seconds=20.0):
     window, pending, numbers, latencies = BulkWindow(), [], count(), []
     now = busy_until = 0.0
     while now < seconds:
-        while window.has_room(now) and len(pending) < 256:
+        while has_room(window, now) and len(pending) < 256:
             busy_until = max(busy_until, now) + WRITE_BYTES / RATE
             heapq.heappush(pending, (busy_until + delay_at(now), number := next(numbers), now))
             window.add(number % 6, number, WRITE_BYTES, now)
@@ -45,11 +50,11 @@ def test_a_stalled_partition_stops_counting_and_does_not_change_the_window():
     window.add("healthy", "probe", 1, 0.0)
     window.remove("healthy", "probe", 0.001)
     window.add("stalled", 1, WINDOW_BYTES_MIN, 0.002)
-    assert not window.has_room(0.003)
+    assert not has_room(window, 0.003)
     now = 0.003 + window.stalled_seconds
-    assert window.has_room(now)
+    assert has_room(window, now)
     window.add("stalled", 2, 50 * WINDOW_BYTES_MIN, now)
-    assert window.has_room(now)
+    assert has_room(window, now)
     window.remove("stalled", 1, 10.0)
     window.remove("stalled", 2, 10.0)
     assert window.limit_bytes == WINDOW_BYTES_MIN
@@ -59,6 +64,6 @@ def test_a_window_that_was_never_full_is_not_drained():
     window = BulkWindow()
     window.add("a", 0, WRITE_BYTES, 0.0)
     for number in range(1, 1000):
-        assert window.has_room(number / 100)
+        assert has_room(window, number / 100)
         window.add("a", number, WRITE_BYTES, number / 100)
         window.remove("a", number - 1, number / 100)
