@@ -87,17 +87,6 @@ groups:
             until it is removed from the ISR. Check its network, disk and CPU. `millpond cluster events` shows the
             reasons.
 
-      - alert: MillpondThrottleLeft
-        expr: max by (job) (millpond_topics_throttled) > 0 and sum by (job) (millpond_partitions_moving) == 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: docs/operate/runbook.md#brokers-and-replicas
-          summary: "{{ $value }} topics are still throttled, but no rebalance is running"
-          description: >-
-            An interrupted rebalance left its --throttle in place, so replicas take longer to catch up after an outage.
-            Run `millpond cluster rebalance --cancel`, unless you set catch_up_rate on these topics yourself.
-
       - alert: MillpondBrokerFenced
         expr: max by (job) (millpond_brokers{state="fenced"}) > 0
         for: 2m

@@ -7,15 +7,16 @@ from unittest.mock import Mock
 
 import pytest
 
+from millpond._transport.admin.topics import reassign
 from millpond.backup._installing import create_topic
 from millpond.cli.health import problems_of
-from millpond.errors import OperationTimeout
-from millpond.wire.rebalance_throttle import encode_throttle
+from millpond.errors import InvalidConfig
 from tests.sim.cluster import world as worlds
 from tests.sim.cluster.script import health_problems, play, replica, state_of, within
 
 RATE = 64 << 10
 BATCH_BYTES = 32 << 10
+THROTTLE_AT_LEVEL_26 = 10**18 + RATE + 1
 
 
 async def fill(client, seconds, partition=0):
@@ -68,7 +69,7 @@ async def rate_of(client, name="t"):
 
 
 @pytest.mark.parametrize("then", ["rerun", "rerun unthrottled", "rerun later", "rebalance", "cancel"])
-def test_an_interrupted_rebalance_keeps_its_throttle_until_it_is_rerun_or_cancelled(then, log):
+def test_an_interrupted_rebalance_keeps_its_throttle_until_it_is_rerun_or_cancelled(then):
     async def story(world, client):
         admin = client.admin
         await admin.create_topic("t", partitions=1, replicas=1)
@@ -79,9 +80,8 @@ def test_an_interrupted_rebalance_keeps_its_throttle_until_it_is_rerun_or_cancel
         call.cancel()
         await asyncio.wait([call])
         assert call.cancelled()
-        assert log.warning.call_count == 1
         await asyncio.sleep(3)
-        assert await rate_of(client) == encode_throttle(RATE)
+        assert (await admin.describe_topic("t")).partitions[0].throttle == RATE
         assert len(state_of(world, "t").isr) == 1
         if then == "rerun later":
             await within(20, lambda: len(state_of(world, "t").isr) == 3)
@@ -96,20 +96,28 @@ def test_an_interrupted_rebalance_keeps_its_throttle_until_it_is_rerun_or_cancel
                 await admin.set_replicas("t", 3, throttle=RATE, timeout=60)
             assert world.loop.time() - began > 16, "two copies of 10 s each"
         assert len(state_of(world, "t").isr) == (1 if then == "cancel" else 3)
-        assert await rate_of(client) == -1
+        assert state_of(world, "t").throttle == 0
 
     play(story)
 
 
-def test_an_interrupted_rebalance_removes_the_hard_limit_that_it_sets_for_older_brokers(monkeypatch):
+def test_a_rebalance_keeps_any_limit_that_a_user_has_set():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, replicas=1, config={"catch_up_rate": 3333333})
+        await client.admin.rebalance(replicas=3)
+        await client.admin.cancel_moves()
+        assert await rate_of(client) == 3333333
+
+    play(story)
+
+
+def test_an_older_client_learns_that_its_throttle_would_be_ignored():
     async def story(world, client):
         await client.admin.create_topic("t", partitions=1, replicas=1)
-        await fill(client, 10)
-        with pytest.raises(OperationTimeout):
-            await client.admin.set_replicas("t", 3, throttle=RATE, timeout=3)
-        assert await rate_of(client) == -1
+        with pytest.raises(InvalidConfig) as raised:
+            await client.admin.alter_topic("t", config={"catch_up_rate": THROTTLE_AT_LEVEL_26})
+        assert raised.value.key == "catch_up_rate"
 
-    monkeypatch.setattr("millpond._core.rebalance.SHARED_THROTTLE_LEVEL", 1000)
     play(story)
 
 
@@ -125,7 +133,7 @@ def test_a_rebalance_warns_if_a_topics_own_rate_overrides_its_throttle(throttle,
 
 def test_a_restored_or_mirrored_topic_gets_a_users_rate_but_not_the_throttle_of_a_rebalance():
     async def story(world, client):
-        for name, rate, copied in ("t", encode_throttle(RATE), -1), ("u", RATE + 1, RATE + 1):
+        for name, rate, copied in ("t", THROTTLE_AT_LEVEL_26, -1), ("u", RATE + 1, RATE + 1):
             config = {"catch_up_rate": str(rate)}
             owner = {"name": name, "partitions": 1, "replicas": 1, "min_insync": 1, "config": config}
             await create_topic(client.connection, owner, None)
@@ -137,15 +145,15 @@ def test_a_restored_or_mirrored_topic_gets_a_users_rate_but_not_the_throttle_of_
 
 def test_a_move_to_a_stopped_broker_takes_no_share():
     async def story(world, client):
-        config = {"catch_up_rate": encode_throttle(RATE)}
-        await client.admin.create_topic("t", partitions=2, replicas=1, config=config)
+        connection = client.connection
+        await client.admin.create_topic("t", partitions=2, replicas=1)
         await client.admin.reassign("t", {0: [1], 1: [1]}, wait=True)
         await fill(client, 10, partition=0)
         await fill(client, 10, partition=1)
-        await client.admin.reassign("t", {1: [1, 4]})
+        await reassign(connection, "t", {1: [1, 4]}, connection.deadline(None), RATE)
         world.hosts[4].kill()
         await within(30, lambda: world.image.brokers[4].is_lost)
-        await client.admin.reassign("t", {0: [1, 2]})
+        await reassign(connection, "t", {0: [1, 2]}, connection.deadline(None), RATE)
         await within(12, lambda: 2 in state_of(world, "t").isr)
 
     play(story, brokers=4)

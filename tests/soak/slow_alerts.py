@@ -43,7 +43,6 @@ GRADUAL: Final = {
     "MillpondSlowSync": "each sync takes two seconds",
     "MillpondLoopLag": "a broker runs for a tenth of a second in every second and a half",
     "MillpondGroupLagGrows": "a group has no members while records come",
-    "MillpondThrottleLeft": "a rebalance has left its limit",
     "MillpondDiskFillsUp": "a disk of 128 MiB loses 40 kB a second",
     "MillpondQueueGrows": "a queue has no workers while messages come",
 }
@@ -75,7 +74,7 @@ async def every(seconds: float, do: Callable[[], Awaitable[object]]) -> None:
 async def fall_behind(cluster: LocalCluster) -> None:
     """Records keep coming for a group and a queue whose programs have left."""
     async with cluster.client() as client, client.producer() as producer:
-        await client.admin.create_topic("t", partitions=1, config={"catch_up_rate": 1001})
+        await client.admin.create_topic("t", partitions=1)
         await producer.send("t", b"x")
         async with client.consumer("t", group="readers") as consumer:
             await anext(consumer)

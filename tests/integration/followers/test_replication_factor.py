@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from millpond._transport.admin.topics import reassign
 from millpond.errors import InvalidConfig, InvalidRequest, UnknownTopic
 from millpond.testing import LocalCluster
-from millpond.wire.rebalance_throttle import encode_throttle
 from tests.integration.cluster import disasters
 from tests.support.cluster import millpond_command
 from tests.support.load import Load
@@ -35,15 +35,15 @@ async def test_one_topic_and_its_companions_get_more_replicas_under_load() -> No
         await load.audit(cluster.bootstrap)
 
 
-async def test_describe_shows_the_throttle_of_a_rebalance_in_mib_and_json_keeps_the_stored_value() -> None:
-    stored = str(encode_throttle(37 << 19))
-    async with LocalCluster(brokers=1) as cluster, cluster.client(timeout=30) as client:
-        await client.admin.create_topic("t", config={"catch_up_rate": stored})
+async def test_describe_shows_the_throttle_of_a_running_move_in_mib() -> None:
+    async with LocalCluster(brokers=2, voters=1) as cluster, cluster.client(timeout=30) as client:
+        await client.admin.create_topic("t", partitions=1, replicas=1, config={"catch_up_rate": 1})
+        async with client.producer(compression="none") as producer:
+            for _ in range(8):
+                await producer.send("t", bytes(500_000))
+        await reassign(client.connection, "t", {0: [1, 2]}, client.connection.deadline(None), 37 << 19)
         shown = await disasters.millpond(["millpond", "topic", "describe", "t", "-b", cluster.bootstrap])
-        assert stored not in shown.stdout
-        assert {"18.5", "catch_up_rate=-1"} <= {*shown.stdout.split()}
-        (topic,) = await millpond_command(cluster, "topic", "describe", "t")
-        assert topic["config"]["catch_up_rate"] == stored
+        assert "18.5" in shown.stdout.split()
 
 
 async def test_a_bad_replication_factor_changes_nothing() -> None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from millpond._transport.admin.topics import reassign
 from millpond.client import Client
-from millpond.wire.rebalance_throttle import encode_throttle
 from millpond_broker.core.metadata.image import PartitionImage
 from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.model import Act
@@ -17,9 +17,7 @@ from tests.sim.mixed.writers import Draft, Writing
 
 TOPIC: Final = "moved"
 THROTTLE: Final = 16 << 10
-TOPICS: Final = {
-    TOPIC: {"partitions": 1, "replicas": 2, "config": {"catch_up_rate": encode_throttle(THROTTLE)}}
-}
+TOPICS: Final = {TOPIC: {"partitions": 1, "replicas": 2}}
 SEND_SECONDS: Final = 0.25
 VALUE_BYTES: Final = 8 << 10
 """Twice the throttle, at one in `SEND_SECONDS`."""
@@ -66,5 +64,7 @@ class Mover(Program):
         others = [broker for broker in self.world.hosts if broker not in state.replicas]
         if self.goes_on and others and not state.adding:
             replicas = [self.random.choice(state.replicas), self.random.choice(others)]
-            await client.admin.reassign(TOPIC, {0: replicas})
+            await reassign(
+                client.connection, TOPIC, {0: replicas}, client.connection.deadline(None), THROTTLE
+            )
             self.world.count("throttled moves")

@@ -262,7 +262,6 @@ _LOOKED_UP: Final = {
     "partitions_under_min_insync": "Partitions led by this broker with too few in-sync replicas for acks=all",
     "partitions_without_leader": "Partitions of the cluster without a leader, according to this broker",
     "partitions_moving": "Partitions led by this broker that are being given other replicas",
-    "topics_throttled": "Topics whose replicas catch up at a limited rate, according to this broker",
     "disk_free_bytes": "Free space of the disk with this broker's data",
     "topic_records_in_total": "Records that producers sent to a topic, at the leaders of its partitions",
     "topic_bytes_in_total": "Bytes that producers sent to a topic, as received",

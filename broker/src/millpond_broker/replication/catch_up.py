@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.replication.throttle import Copy, Throttle
 from millpond_broker.replication.metadata_view import MetadataView
 from millpond_broker.replication.partition import Partition
@@ -43,7 +42,7 @@ class CatchUp:
         if _rejects_writes(partition):
             return Allowance(bytes_max)
         rate = partition.options.catch_up_rate
-        is_hard_limit = rate is not None and decode_throttle(rate) is None
+        is_hard_limit = rate is not None
         if not is_hard_limit:
             rate = self._view.rate_of_move(partition.key, self._follower)
         copy.set_rate(rate, now_ms, is_hard_limit=is_hard_limit)

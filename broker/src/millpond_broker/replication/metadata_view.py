@@ -10,7 +10,7 @@ from collections import Counter
 from typing import Final
 
 from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
-from millpond_broker.core.metadata.balancing import running_copies, throttle_of_moves
+from millpond_broker.core.metadata.balancing import running_copies, throttle_of_move
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.topics import EPOCH_MAX
 from millpond_broker.core.replication.isr import Member
@@ -123,7 +123,7 @@ class MetadataView:
         state = self.state_of(key)
         if state is None or follower not in state.adding:
             return None
-        throttle = throttle_of_moves(self.image, self.topic_of(key))
+        throttle = throttle_of_move(self.image, self.topic_of(key), state)
         if throttle is None:
             return None
         if self._running_copies is None:

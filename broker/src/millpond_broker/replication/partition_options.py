@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from millpond.wire.companions import TO_BE_REPLACED
 from millpond.wire.feature_levels import COMPARISON_LEVEL, TRANSACTIONS_LEVEL
+from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.cluster.internal_topics import is_internal, shown_name
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.image import PRIMARY, ClusterRole, TopicImage
@@ -33,7 +34,7 @@ class PartitionOptions:
     batches: BatchSettings = AS_SENT
     """How the leader changes a batch before it appends the batch."""
     catch_up_rate: int | None = None
-    """The topic's hard limit for each replica that is not in sync, or a rebalance's throttle (rule 79)."""
+    """The topic's hard limit for each replica that is not in sync (rule 79)."""
     is_restoring: bool = False
     """The topic is being restored: only the restore writes to the partition, and nobody reads it."""
     has_transactions: bool = True
@@ -56,7 +57,7 @@ class PartitionOptions:
             waits_for_sync=config.flush == "commit",
             flush_interval_ms=config.flush_interval_ms,
             batches=BatchSettings.of(config),
-            catch_up_rate=config.catch_up_rate,
+            catch_up_rate=None if decode_throttle(config.catch_up_rate) else config.catch_up_rate,
             is_restoring=config.restoring > 0,
             is_to_be_deleted=config.restoring == TO_BE_REPLACED,
             has_transactions=feature_level >= TRANSACTIONS_LEVEL,

@@ -163,7 +163,9 @@ class AdminService:
         replicas = {item.partition: tuple(item.replicas) for item in request.partitions}
         if len(replicas) != len(request.partitions):
             raise InvalidRequest(reason="a partition is given twice")
-        topic, version = await self._broker.topics().replicas.reassign(request.name, replicas)
+        topic, version = await self._broker.topics().replicas.reassign(
+            request.name, replicas, request.throttle
+        )
         return self._topic_response(topic, version)
 
     async def _elect(self, request: admin_pb2.ElectLeadersRequest) -> admin_pb2.ElectLeadersResponse:

@@ -130,6 +130,7 @@ def _partition_message(number: int, state: PartitionImage) -> metadata_pb2.Parti
         elr=state.elr,
         adding=state.adding,
         removing=state.removing,
+        throttle=state.throttle,
     )
 
 

@@ -67,7 +67,9 @@ class Replicas:
     def __init__(self, metadata: Proposing) -> None:
         self._metadata = metadata
 
-    async def reassign(self, name: str, replicas: Mapping[int, Assignment]) -> tuple[TopicImage, int]:
+    async def reassign(
+        self, name: str, replicas: Mapping[int, Assignment], throttle: int = 0
+    ) -> tuple[TopicImage, int]:
         """Start to move partitions of a topic to other replicas. Return the topic, and the metadata version
         that has the targets.
 
@@ -82,7 +84,8 @@ class Replicas:
             if topic_id not in image.topics:
                 raise UnknownTopic(topic=name)
             commands = [
-                new_reassignment(image, topic_id, number, target) for number, target in replicas.items()
+                new_reassignment(image, topic_id, number, target, throttle)
+                for number, target in replicas.items()
             ]
             # A reassignment that is already under way is not proposed again: it would change nothing.
             partitions = image.topics[topic_id].partitions
@@ -90,7 +93,8 @@ class Replicas:
                 item
                 for command in commands
                 for item in command.reassignments
-                if partitions[item.partition].target != item.replicas
+                if (old := partitions[item.partition]).target != item.replicas
+                or (old.adding and old.throttle != throttle)
             ]
             return [ReassignPartitions(tuple(items))] if items else []
 

@@ -27,9 +27,8 @@ def of_cluster(image: MetadataImage, broker_id: int) -> Iterator[Gauge]:
     for state in BrokerState:
         yield "brokers", {"state": state.name.lower()}, states[state]
     yield "brokers", {"state": "left"}, len(image.brokers) - len(expected)
-    led = leaderless = under_replicated = under_min_insync = moving = throttled = 0
+    led = leaderless = under_replicated = under_min_insync = moving = 0
     for topic in image.topics.values():
-        throttled += topic.config.catch_up_rate is not None
         for partition in topic.partitions:
             if partition.leader is None:
                 leaderless += 1
@@ -44,7 +43,6 @@ def of_cluster(image: MetadataImage, broker_id: int) -> Iterator[Gauge]:
     yield "partitions_under_min_insync", {}, under_min_insync
     yield "partitions_without_leader", {}, leaderless
     yield "partitions_moving", {}, moving
-    yield "topics_throttled", {}, throttled
 
 
 def of_partitions(partitions: Iterable[Partition], image: MetadataImage, now_ms: int) -> Iterator[Gauge]:

@@ -16,7 +16,6 @@ and `rpc/streams.py` paces the reading with `has_room` and `room`.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -25,7 +24,6 @@ from typing import Final
 
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
-from millpond.wire.needs import Need
 from millpond.wire.slices import Slices
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
@@ -35,8 +33,8 @@ from millpond_broker.replication.append_coalescer import BATCH_BYTES_MAX
 from millpond_broker.replication.partition import Appended, Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
-from millpond_broker.serving.produce_admission import OPEN, QUEUED, TURN_BATCHES, Admission, Batch, size_of
 from millpond_broker.serving.key_writers import KeyWriters
+from millpond_broker.serving.produce_admission import OPEN, QUEUED, TURN_BATCHES, Admission, Batch, size_of
 from millpond_broker.serving.produce_backlog import Backlog
 from millpond_broker.system import Clock
 

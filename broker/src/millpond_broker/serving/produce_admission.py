@@ -58,7 +58,7 @@ class State(enum.Enum):
     QUEUED = "queued"
     """The message is bulk traffic, and none of it is appended before its turn."""
     OWING = "owing"
-    """The message is bulk traffic with acks=none. It does not wait, so the stream takes its turn afterwards."""
+    """The message is bulk traffic with acks=none. It does not wait, and takes its turn afterwards."""
     APPENDING = "appending"
     """Batches are left in `rest`."""
 

@@ -413,16 +413,18 @@ class ReassignPartitions(_message.Message):
     def __init__(self, reassignments: _Optional[_Iterable[_Union[Reassignment, _Mapping]]] = ...) -> None: ...
 
 class Reassignment(_message.Message):
-    __slots__ = ("topic_id", "partition", "replicas", "partition_epoch_seen")
+    __slots__ = ("topic_id", "partition", "replicas", "partition_epoch_seen", "throttle")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     PARTITION_EPOCH_SEEN_FIELD_NUMBER: _ClassVar[int]
+    THROTTLE_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     replicas: _containers.RepeatedScalarFieldContainer[int]
     partition_epoch_seen: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., replicas: _Optional[_Iterable[int]] = ..., partition_epoch_seen: _Optional[int] = ...) -> None: ...
+    throttle: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., replicas: _Optional[_Iterable[int]] = ..., partition_epoch_seen: _Optional[int] = ..., throttle: _Optional[int] = ...) -> None: ...
 
 class FinishReassignments(_message.Message):
     __slots__ = ("partitions",)

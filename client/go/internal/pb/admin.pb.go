@@ -1044,9 +1044,11 @@ func (x *CompactedPartition) GetStableEnd() int64 {
 }
 
 type ReassignPartitionsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Partitions    []*PartitionReplicas   `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Name       string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Partitions []*PartitionReplicas   `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// The bytes per second that these moves share with all others that have the same value. 0: no throttle.
+	Throttle      uint64 `protobuf:"varint,3,opt,name=throttle,proto3" json:"throttle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1093,6 +1095,13 @@ func (x *ReassignPartitionsRequest) GetPartitions() []*PartitionReplicas {
 		return x.Partitions
 	}
 	return nil
+}
+
+func (x *ReassignPartitionsRequest) GetThrottle() uint64 {
+	if x != nil {
+		return x.Throttle
+	}
+	return 0
 }
 
 type PartitionReplicas struct {
@@ -2445,12 +2454,13 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\rremoved_bytes\x18\x03 \x01(\x04R\fremovedBytes\x12'\n" +
 	"\x0fremoved_records\x18\x04 \x01(\x04R\x0eremovedRecords\x12\x1d\n" +
 	"\n" +
-	"stable_end\x18\x05 \x01(\x03R\tstableEnd\"o\n" +
+	"stable_end\x18\x05 \x01(\x03R\tstableEnd\"\x8b\x01\n" +
 	"\x19ReassignPartitionsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12>\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2\x1e.millpond.v1.PartitionReplicasR\n" +
-	"partitions\"M\n" +
+	"partitions\x12\x1a\n" +
+	"\bthrottle\x18\x03 \x01(\x04R\bthrottle\"M\n" +
 	"\x11PartitionReplicas\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1a\n" +
 	"\breplicas\x18\x02 \x03(\rR\breplicas\"c\n" +

@@ -812,8 +812,10 @@ type Partition struct {
 	Elr            []uint32 `protobuf:"varint,7,rep,packed,name=elr,proto3" json:"elr,omitempty"`
 	// Replicas that are being added, and replicas that will be removed once the added ones are in sync. Both
 	// are included in `replicas`.
-	Adding        []uint32 `protobuf:"varint,8,rep,packed,name=adding,proto3" json:"adding,omitempty"`
-	Removing      []uint32 `protobuf:"varint,9,rep,packed,name=removing,proto3" json:"removing,omitempty"`
+	Adding   []uint32 `protobuf:"varint,8,rep,packed,name=adding,proto3" json:"adding,omitempty"`
+	Removing []uint32 `protobuf:"varint,9,rep,packed,name=removing,proto3" json:"removing,omitempty"`
+	// The bytes per second that `adding` shares with other moves. 0: no throttle.
+	Throttle      uint64 `protobuf:"varint,10,opt,name=throttle,proto3" json:"throttle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -911,6 +913,13 @@ func (x *Partition) GetRemoving() []uint32 {
 	return nil
 }
 
+func (x *Partition) GetThrottle() uint64 {
+	if x != nil {
+		return x.Throttle
+	}
+	return 0
+}
+
 var File_millpond_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_millpond_v1_metadata_proto_rawDesc = "" +
@@ -980,7 +989,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x06config\x18\x06 \x03(\v2\x1e.millpond.v1.Topic.ConfigEntryR\x06config\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x81\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9d\x02\n" +
 	"\tPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\rR\x06leader\x12!\n" +
@@ -990,7 +999,9 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x03isr\x18\x06 \x03(\rR\x03isr\x12\x10\n" +
 	"\x03elr\x18\a \x03(\rR\x03elr\x12\x16\n" +
 	"\x06adding\x18\b \x03(\rR\x06adding\x12\x1a\n" +
-	"\bremoving\x18\t \x03(\rR\bremoving*y\n" +
+	"\bremoving\x18\t \x03(\rR\bremoving\x12\x1a\n" +
+	"\bthrottle\x18\n" +
+	" \x01(\x04R\bthrottle*y\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14BROKER_STATE_RUNNING\x10\x01\x12\x17\n" +

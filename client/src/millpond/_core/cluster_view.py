@@ -48,6 +48,8 @@ class PartitionView(NamedTuple):
     """Replicas that a reassignment in progress adds."""
     removing: tuple[int, ...] = ()
     """Replicas that the reassignment removes once the added ones are in sync."""
+    throttle: int = 0
+    """The bytes per second that `adding` shares with other moves, or 0."""
 
     @property
     def target(self) -> tuple[int, ...]:

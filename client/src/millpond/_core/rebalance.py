@@ -10,9 +10,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from millpond._core.cluster_view import TopicView
-from millpond.wire.feature_levels import SHARED_THROTTLE_LEVEL
 from millpond.wire.names import is_reserved_name
-from millpond.wire.rebalance_throttle import decode_throttle, encode_throttle
 from millpond.wire.record import TopicPartition
 from millpond.wire.spread import Spread, with_leader
 
@@ -34,39 +32,13 @@ class Move(NamedTuple):
         return not {*self.after} <= {*self.before}
 
 
-def limit(throttle: int, at_once: int, feature_level: int) -> int:
-    """Return the `catch_up_rate` for a rebalance with this throttle. Older brokers cannot share a throttle,
-    so each of the `at_once` moves gets a fixed part of it as a hard limit.
-
-    The value is made odd, while people set round numbers. So `is_left` can recognise it even after the
-    rebalance was killed.
-    """
-    if feature_level >= SHARED_THROTTLE_LEVEL:
-        return encode_throttle(throttle)
-    return throttle // at_once | 1
-
-
-def is_left(catch_up_rate: str) -> bool:
-    """Whether a topic's `catch_up_rate` was set by a rebalance, which then has to remove it.
-
-    Plain odd values count at every feature level: older clients still set them, and one that is left behind
-    is a hard limit that can keep a replica out of sync permanently.
-    """
-    return int(catch_up_rate) > 0 and int(catch_up_rate) % 2 == 1
-
-
-def shared_throttle(config: Mapping[str, str]) -> int | None:
-    """Return the shared throttle that a rebalance has stored in a topic's settings, if any."""
-    return decode_throttle(int(config.get("catch_up_rate", "-1")))
-
-
 def interrupted_moves(topics: Mapping[str, TopicView]) -> list[Move]:
-    """Return the moves that are still running under the shared throttle of an earlier rebalance."""
+    """Return the moves that are still running under the throttle of an earlier rebalance."""
     return [
         Move(name, each.partition, tuple(it for it in each.replicas if it not in each.adding), each.target)
         for name, topic in topics.items()
         for each in topic.partitions
-        if each.adding and each.leader is not None and shared_throttle(topic.config)
+        if each.adding and each.leader is not None and each.throttle
     ]
 
 

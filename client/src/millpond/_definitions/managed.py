@@ -20,7 +20,7 @@ _OF_CELERY: Final = re.compile(r"(.+?)\.(queue-.*|exchange-.*|bindings|results)"
 
 def is_managed_setting(key: str) -> bool:
     """Whether brokers, their tools or the Kafka gateway set this setting of topics."""
-    is_state = key in ("has_grown", "restoring", "catch_up_rate", EARLIER_NOTE)
+    is_state = key in ("has_grown", "restoring", EARLIER_NOTE)
     return is_state or key.startswith(("note.kafka.", ORIGIN_NOTE))
 
 

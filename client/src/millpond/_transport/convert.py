@@ -165,6 +165,7 @@ def _partition_of(partition: metadata_pb2.Partition) -> PartitionView:
         tuple(partition.elr),
         tuple(partition.adding),
         tuple(partition.removing),
+        partition.throttle,
     )
 
 

@@ -109,12 +109,14 @@ class PartitionDescription:
     """The replicas that a reassignment in progress is adding."""
     removing: tuple[int, ...] = ()
     """The replicas that the reassignment will remove once the added ones are in sync."""
+    throttle: int = 0
+    """The copy rate in bytes per second that the reassignment shares with other moves, or 0."""
     size_bytes: int | None = field(default=None, compare=False)
     """The size of the leader's log."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return dict_of(self, without=("last_stable", "adding", "removing", "size_bytes"))
+        return dict_of(self, without=("last_stable", "adding", "removing", "throttle", "size_bytes"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -931,6 +933,7 @@ def _partition_description(partition: PartitionView, ends: OffsetAnswer | None) 
         last_stable=None if ends is None else ends.last_stable,
         adding=partition.adding,
         removing=partition.removing,
+        throttle=partition.throttle,
         size_bytes=None if ends is None else ends.size_bytes,
     )
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.queue_topics import owner_of
-from millpond._core.rebalance import Move, interrupted_moves, is_left, limit, min_insync_after, plan
+from millpond._core.rebalance import Move, interrupted_moves, min_insync_after, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -34,6 +34,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
+from millpond.wire.feature_levels import MOVE_THROTTLE_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 
@@ -153,8 +154,7 @@ class RebalanceAdmin:
         and consumers are not interrupted.
 
         If the call is interrupted, the moves that have started continue under its throttle. Call it again to
-        finish, or call `RebalanceAdmin.cancel_moves` to revert the moves in progress. Both remove the
-        throttle.
+        finish, or call `RebalanceAdmin.cancel_moves` to revert the moves in progress.
 
         Args:
             without: The IDs of brokers to move all replicas off, so that they can be stopped permanently.
@@ -272,30 +272,20 @@ class RebalanceAdmin:
         on_progress: Callable[[RebalanceProgress], None] | None,
     ) -> None:
         """Run moves of these topics under a throttle, along with those that an interrupted call has left
-        running. Remove the throttle afterwards, unless it is shared and moves are still running.
+        running.
         """
-        resumed = interrupted_moves(topics)
-        moved = {move.topic: topics[move.topic] for move in (*resumed, *moves) if move.is_copy}
+        if throttle and self._connection.view.feature_level < MOVE_THROTTLE_LEVEL:
+            raise UnsupportedFormat(what="a throttle, until the upgrade of the brokers is final")
         planned = {(move.topic, move.partition) for move in moves}
-        moves = [*(move for move in resumed if (move.topic, move.partition) not in planned), *moves]
-        unthrottled = {name: it for name, it in topics.items() if throttle is None or name not in moved}
-        await self._set_throttle(unthrottled, None)  # an interrupted call may have left its throttle behind
-        try:
-            if throttle is not None:
-                await self._set_throttle(moved, limit(throttle, at_once, self._connection.view.feature_level))
-            await self._run_moves(moves, at_once, on_progress, deadline)
-        finally:
-            if throttle is not None:
-                current = self._connection.view.topics
-                owners = {owner_of(name, current) for name in moved}  # companions inherit the throttle
-                throttled = {name: it for name, it in current.items() if owner_of(name, current) in owners}
-                if interrupted_moves(throttled):
-                    _log.warning(
-                        "the moves in progress continue under the throttle. Run this again to finish,"
-                        " or revert them with: millpond cluster rebalance --cancel"
-                    )
-                else:
-                    await self._set_throttle(throttled, None)
+        resumed = [move for move in interrupted_moves(topics) if (move.topic, move.partition) not in planned]
+        for name in dict.fromkeys(move.topic for move in moves if move.is_copy):
+            if throttle and topics[name].config["catch_up_rate"] != "-1":
+                _log.warning(
+                    "%s is not copied at the throttle but at its own catch_up_rate, which includes new"
+                    " writes: its moves cannot finish while producers write faster",
+                    name,
+                )
+        await self._run_moves([*resumed, *moves], at_once, on_progress, deadline, throttle or 0)
 
     async def _set_leaving(self, brokers: set[int]) -> None:
         """Mark exactly these brokers as leaving. A cluster with older brokers does not support that, and is
@@ -318,40 +308,13 @@ class RebalanceAdmin:
                 found[key] = f"its target, broker {new[0]}, is unavailable"
         return found
 
-    async def _set_throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
-        """Set the `catch_up_rate` of these topics for a rebalance, or with None remove it again.
-
-        A rate that a user has set is left alone; `is_left` recognises the rates that a rebalance has set.
-        Internal topics are skipped: they are small, and take no settings.
-        """
-        for name, topic in topics.items():
-            set_before = topic.config.get("catch_up_rate", "-1")
-            is_ours = is_left(set_before) or (rate is not None and set_before == "-1")
-            if rate is not None and not is_ours:
-                _log.warning(
-                    "%s is not copied at the throttle but at its own catch_up_rate, which includes new"
-                    " writes: its moves cannot finish while producers write faster",
-                    name,
-                )
-            if is_reserved_name(name) or not is_ours:
-                continue
-            with suppress(UnknownTopic):
-                await calls.alter_topic(
-                    self._connection,
-                    name,
-                    self._connection.deadline(None),
-                    partitions=None,
-                    config={} if rate is None else {"catch_up_rate": str(rate)},
-                    unset=("catch_up_rate",) if rate is None else (),
-                    min_insync=None,
-                )
-
     async def _run_moves(
         self,
         moves: Sequence[Move],
         at_once: int,
         on_progress: Callable[[RebalanceProgress], None] | None,
         deadline: Deadline,
+        throttle: int,
     ) -> None:
         """Run the moves, `at_once` at a time, until all are complete. Raises OperationTimeout and
         InvalidRequest.
@@ -376,6 +339,7 @@ class RebalanceAdmin:
                         move.topic,
                         {move.partition: move.after},
                         self._connection.deadline(None),
+                        throttle,
                     )
                     moving[TopicPartition(move.topic, move.partition)] = move
             if on_progress is not None:
@@ -470,7 +434,6 @@ class RebalanceAdmin:
         deadline = self._connection.deadline(timeout)
         cancelled = []
         topics = await calls.describe(self._connection, (), deadline)
-        await self._set_throttle({topic.name: topic for topic in topics}, None)
         await self._set_leaving(set())
         for topic in topics:
             before = {

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.rebalance import shared_throttle
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
 from millpond._transport.connection import Connection
 from millpond.wire.feature_levels import ROLES_LEVEL
 from millpond.wire.origins import EARLIER_NOTE
+from millpond.wire.rebalance_throttle import decode_throttle
 
 
 async def create_topic(
@@ -23,7 +23,7 @@ async def create_topic(
     """
     name = request["name"]
     config = config_for(connection.view, request)
-    if shared_throttle(config):  # it belongs to a rebalance of the source
+    if decode_throttle(int(config.get("catch_up_rate", -1))):  # it belongs to a rebalance of the source
         del config["catch_up_rate"]
     replicas, min_insync = replication_for(connection.view, request)
     notes = []

@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond._core.cluster_view import TimedOut
-from millpond._core.rebalance import is_left
 from millpond._core.refusals import explain_refusal
 from millpond._core.wording import duration
 from millpond.cli.output import counted
@@ -257,7 +256,6 @@ def problems_of(status: ClusterStatus) -> list[Problem]:
         *_broker_problems(status),
         *_problems_reported_by_brokers(status),
         *of_partitions,
-        *_throttle_problems(status),
         *_retired_broker_problems(status),
     ]
 
@@ -293,28 +291,6 @@ def _retired_broker_problems(status: ClusterStatus) -> Iterable[Problem]:
             first=tuple(_describe_broker(each, None) for each in left[:NAMED_MAX]),
             harmful=False,
         )
-
-
-def _throttle_problems(status: ClusterStatus) -> Iterable[Problem]:
-    """Report topics that still have the limit of `rebalance --throttle`. That command removes the limit at
-    its end, unless it is interrupted.
-    """
-    found = [topic.name for topic in status.topics if is_left(topic.config.get("catch_up_rate", "-1"))]
-    if not found or not status.current:
-        return
-    moving = sum(bool(each.adding or each.removing) for topic in status.topics for each in topic.partitions)
-    do = "remove it: millpond cluster rebalance --cancel{b}"
-    if moving:
-        do = f"no action needed while the rebalance runs that moves {counted(moving, 'partition')}. If it was"
-        do += " interrupted, the same command does the rest, and removes the limit"
-    yield Problem(
-        name="throttled",
-        count=len(found),
-        says=f"{counted(len(found), 'topic')} with a limit on how fast replicas catch up (catch_up_rate)",
-        do=do,
-        first=tuple(found[:NAMED_MAX]),
-        harmful=False,
-    )
 
 
 class _VoterCounts(NamedTuple):

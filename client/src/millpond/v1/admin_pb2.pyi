@@ -201,12 +201,14 @@ class CompactedPartition(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., size_bytes: _Optional[int] = ..., removed_bytes: _Optional[int] = ..., removed_records: _Optional[int] = ..., stable_end: _Optional[int] = ...) -> None: ...
 
 class ReassignPartitionsRequest(_message.Message):
-    __slots__ = ("name", "partitions")
+    __slots__ = ("name", "partitions", "throttle")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    THROTTLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     partitions: _containers.RepeatedCompositeFieldContainer[PartitionReplicas]
-    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionReplicas, _Mapping]]] = ...) -> None: ...
+    throttle: int
+    def __init__(self, name: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionReplicas, _Mapping]]] = ..., throttle: _Optional[int] = ...) -> None: ...
 
 class PartitionReplicas(_message.Message):
     __slots__ = ("partition", "replicas")

@@ -205,8 +205,6 @@ LOG_CHANGES_LEVEL: Final = 25
 
 FAIR_BROKERS_LEVEL: Final = 26
 """Bulk traffic takes turns (rule 80), so producers may send larger batches."""
-SHARED_THROTTLE_LEVEL: Final = 26
-"""Brokers share a rebalance's throttle among its moves (rule 79). Older ones would apply no limit."""
 
 TRIMS_LEVEL: Final = 27
 """The metadata remember how far an operator has trimmed each partition (rule G11)."""
@@ -220,3 +218,5 @@ STARTS_LEVEL: Final = 27
 """A broker records each start in its data directory before it registers (rule 83)."""
 KEY_WRITERS_LEVEL: Final = 27
 """A topic remembers whether the SDK or a Kafka client has placed its keys (rule 84)."""
+MOVE_THROTTLE_LEVEL: Final = 27
+"""A reassignment stores its own throttle, and `catch_up_rate` is only a limit that a user sets (rule 79)."""

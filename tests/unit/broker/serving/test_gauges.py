@@ -25,8 +25,8 @@ def _partition(leader: int | None, isr: tuple[int, ...], *, removing: tuple[int,
     )
 
 
-def _image(*partitions: PartitionImage, catch_up_rate: int | None = None) -> MetadataImage:
-    topic = TopicImage(b"t" * 16, "t", 3, 2, TopicConfig(catch_up_rate=catch_up_rate), (), partitions)
+def _image(*partitions: PartitionImage) -> MetadataImage:
+    topic = TopicImage(b"t" * 16, "t", 3, 2, TopicConfig(), (), partitions)
     brokers = {
         number: BrokerImage(number, 1, b"", "", "", "", "", "", state=state)
         for number, state in STATES.items()
@@ -62,9 +62,7 @@ def test_every_broker_counts_a_partition_without_a_leader() -> None:
     assert [_counted(IMAGE, broker)["partitions_without_leader"] for broker in STATES] == [1, 1, 1]
 
 
-def test_a_throttle_is_told_by_every_broker_and_a_move_by_the_leader() -> None:
-    throttled = _image(_partition(1, (1, 2, 3)), catch_up_rate=1000)
-    assert [_counted(image, 2)["topics_throttled"] for image in (IMAGE, throttled)] == [0, 1]
+def test_only_the_leader_counts_a_move() -> None:
     assert [_counted(IMAGE, broker)["partitions_moving"] for broker in STATES] == [0, 2, 0]
 
 

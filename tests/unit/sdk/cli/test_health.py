@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from millpond._core.cluster_view import TimedOut
-from millpond._core.rebalance import limit
 from millpond.admin import BrokerDescription, ClusterStatus, PartitionDescription, TopicDescription, Trouble
 from millpond.cli import main as command
 from millpond.cli.commands import cluster
@@ -168,17 +167,6 @@ def test_health_problems_that_brokers_report_are_problems_of_the_cluster() -> No
         " broker 3: the disk is full: no space left for /data"
     )
     assert (second.name, second.line) == ("of_a_newer_broker", "1 broker with a problem: broker 2: odd")
-
-
-def test_a_throttle_that_a_rebalance_left_behind_is_reported_with_the_command_that_removes_it() -> None:
-    throttled = replace(topic(WELL), config={"catch_up_rate": str(limit(1000, 10, 26))})
-    (problem,) = problems_of(told(THREE, throttled, topic(WELL)))
-    assert (problem.name, problem.first, problem.harmful) == ("throttled", ("t",), False)
-    assert "millpond cluster rebalance --cancel" in problem.do
-    (problem,) = problems_of(told(THREE, throttled, topic(replace(WELL, adding=(3,)))))
-    assert "--cancel" not in problem.do, "it would undo what is under way"
-    for not_left in ("-1", "1000"):  # none, and one that somebody has set for good
-        assert problems_of(told(THREE, replace(throttled, config={"catch_up_rate": not_left}))) == []
 
 
 def test_a_permanently_stopped_broker_is_reported_without_a_problem() -> None:

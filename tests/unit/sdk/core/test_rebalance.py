@@ -6,8 +6,7 @@ from collections import Counter
 
 import pytest
 
-from millpond._core.rebalance import is_left, limit, plan
-from millpond.wire.rebalance_throttle import decode_throttle
+from millpond._core.rebalance import plan
 from millpond.wire.record import TopicPartition
 
 
@@ -72,12 +71,6 @@ def test_fewer_brokers_than_replicas_keep_what_fits() -> None:
     assert all({*members} == {1, 2} for members in partitions.values())
 
 
-def test_the_limit_of_a_rebalance_is_told_from_those_that_people_set() -> None:
-    for level in 25, 26:
-        assert [is_left(str(limit(rate, 1, level))) for rate in (1, 10_000_000, 20 << 20)] == [True] * 3
-    assert [is_left(text) for text in ("-1", "10000000", str(20 << 20))] == [False] * 3
-
-
 def test_new_brokers_get_a_share_of_each_topic_and_not_only_of_the_first() -> None:
     sizes = {"__groups": 16, "__queues": 16, "emails": 6, "orders": 12}
     before = {TopicPartition(name, n): [1, 2, 3] for name, size in sizes.items() for n in range(size)}
@@ -86,9 +79,3 @@ def test_new_brokers_get_a_share_of_each_topic_and_not_only_of_the_first() -> No
     for name, size in sizes.items():
         held = Counter(broker for key, members in after.items() if key.topic == name for broker in members)
         assert held == dict.fromkeys(racks, size // 2), name
-
-
-def test_a_throttle_is_shared_only_where_the_brokers_can_share_it() -> None:
-    assert limit(1000, 10, 25) == 101
-    assert decode_throttle(limit(1000, 10, 26)) == 1001
-    assert [decode_throttle(rate) for rate in (1, 101, 1_000_001, 2**62)] == [None] * 4

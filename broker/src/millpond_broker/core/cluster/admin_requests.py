@@ -114,7 +114,7 @@ def new_partitions(image: MetadataImage, topic_id: bytes, partitions: int) -> Ad
 
 
 def new_reassignment(
-    image: MetadataImage, topic_id: bytes, number: int, replicas: Assignment
+    image: MetadataImage, topic_id: bytes, number: int, replicas: Assignment, throttle: int = 0
 ) -> ReassignPartitions:
     """Return the command that moves a partition to these replicas, the preferred leader first.
 
@@ -130,7 +130,7 @@ def new_reassignment(
     added = [member for member in replicas if member not in old.replicas]
     if any(member not in alive for member in added):
         raise NotEnoughBrokers(replicas=len(replicas), brokers=sum(member in alive for member in replicas))
-    return ReassignPartitions((Reassignment(topic_id, number, replicas, old.partition_epoch),))
+    return ReassignPartitions((Reassignment(topic_id, number, replicas, old.partition_epoch, throttle),))
 
 
 def spread_replicas(image: MetadataImage, topic: TopicImage, replicas: int) -> ReassignPartitions:

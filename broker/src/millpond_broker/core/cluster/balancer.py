@@ -5,7 +5,7 @@ So a new controller needs no state to go on, and each step takes one pass over t
 
 `Balancer.plan` runs whenever the controller has no more urgent command to propose.
 
-All moves share the throttle, even manual ones, unless their topic has a `catch_up_rate` (rule 79).
+All moves share the throttle, even manual ones, unless they have their own or a `catch_up_rate` (rule 79).
 Partitions that refuse writes are copied beside the other moves, and are not throttled.
 """
 

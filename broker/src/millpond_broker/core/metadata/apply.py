@@ -34,6 +34,7 @@ from millpond.wire.feature_levels import (
     ISSUERS_LEVEL,
     KEY_WRITERS_LEVEL,
     LEAVING_LEVEL,
+    MOVE_THROTTLE_LEVEL,
     OTHER_KEYS_LEVEL,
     OWNERS_LEVEL,
     PROPOSERS_LEVEL,
@@ -294,6 +295,8 @@ def level_of(command: Command | Undecodable) -> int:
             return OWNERS_LEVEL
         case SetUser(other_keys=(_, *_)):
             return OTHER_KEYS_LEVEL
+        case ReassignPartitions() if any(item.throttle for item in command.reassignments):
+            return MOVE_THROTTLE_LEVEL
         case SetTopicConfig(replicas=int()):
             return REPLICAS_LEVEL
         case SetTopicConfig():

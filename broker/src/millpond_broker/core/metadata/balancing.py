@@ -9,9 +9,10 @@ from typing import Any, Final
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.metadata.commands import SetBalancing
-from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.topic_changes import with_topics
 
 REPLACE_AFTER_MS_MIN: Final = 10_000
 """The shortest `replace_after_ms`. A broker that only restarts must not lose its replicas."""
@@ -45,13 +46,32 @@ def has_moves(image: MetadataImage) -> bool:
     return any(partition.adding for topic in image.topics.values() for partition in topic.partitions)
 
 
-def throttle_of_moves(image: MetadataImage, topic: TopicImage) -> int | None:
-    """Return the throttle that a topic's moves share with others: that of a rebalance, or else that of
-    balancing. Return None if there is neither, or if the topic has a hard limit.
+def throttle_of_move(image: MetadataImage, topic: TopicImage, partition: PartitionImage) -> int | None:
+    """Return the throttle that a move shares with others: its own, or else that of balancing. Return None if
+    there is neither, or if the topic has a hard limit.
     """
     if topic.config.catch_up_rate is not None:
         return decode_throttle(topic.config.catch_up_rate)
-    return image.balancing.rate if image.balancing.guards_moves else None
+    return partition.throttle or (image.balancing.rate if image.balancing.guards_moves else None)
+
+
+def with_throttles_on_moves(image: MetadataImage) -> MetadataImage:
+    """Migrate to MOVE_THROTTLE_LEVEL. Below it, every odd `catch_up_rate` is the throttle of a rebalance."""
+    topics = []
+    for topic in image.topics.values():
+        if (rate := topic.config.catch_up_rate or 0) % 2:
+            throttle = decode_throttle(rate) or rate
+            topics.append(
+                replace(
+                    topic,
+                    config=replace(topic.config, catch_up_rate=None),
+                    config_set=tuple(pair for pair in topic.config_set if pair[0] != "catch_up_rate"),
+                    partitions=tuple(
+                        replace(it, throttle=throttle) if it.adding else it for it in topic.partitions
+                    ),
+                )
+            )
+    return with_topics(image, topics)
 
 
 def running_copies(image: MetadataImage) -> Counter[int]:
@@ -63,9 +83,10 @@ def running_copies(image: MetadataImage) -> Counter[int]:
     alive = running(image)
     copies: Counter[int] = Counter()
     for topic in image.topics.values():
-        if (throttle := throttle_of_moves(image, topic)) is None:
-            continue
         for partition in topic.partitions:
-            if partition.adding and partition.leader is not None and not topic.refuses_writes(partition):
+            is_copying = (
+                partition.adding and partition.leader is not None and not topic.refuses_writes(partition)
+            )
+            if is_copying and (throttle := throttle_of_move(image, topic, partition)):
                 copies[throttle] += len(alive.intersection(partition.adding).difference(partition.isr))
     return copies

@@ -15,10 +15,12 @@ from millpond.wire.feature_levels import (
     COMPARISON_LEVEL,
     FEATURE_LEVEL,
     KEY_WRITERS_LEVEL,
+    MOVE_THROTTLE_LEVEL,
     POWER_LOSS_LEVEL,
     REPLICATION_LEVEL,
 )
 from millpond.wire.names import BROKER_ID_MAX
+from millpond_broker.core.metadata.balancing import with_throttles_on_moves
 from millpond_broker.core.metadata.commands import (
     ID_BYTES,
     AddVoter,
@@ -355,6 +357,8 @@ def raise_feature_level(
     }
     if command.level == KEY_WRITERS_LEVEL:
         image = with_unknown_writers(image)
+    if command.level == MOVE_THROTTLE_LEVEL:
+        image = with_throttles_on_moves(image)
     return replace(image, feature_level=command.level, brokers=frozen(brokers)), Applied()
 
 

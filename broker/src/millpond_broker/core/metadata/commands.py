@@ -372,6 +372,8 @@ class Reassignment:
     partition: int
     replicas: Assignment
     partition_epoch_seen: int
+    throttle: int = 0
+    """As `PartitionImage.throttle`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -144,6 +144,8 @@ class PartitionImage:
     power loss that left no replica in sync (rule 50), or a takeover (rule 47). Unlike `recovering_epoch` it
     causes no warning, since healthy disks lose nothing.
     """
+    throttle: int = 0
+    """The bytes per second that `adding` shares with all moves of the same throttle; 0 for none (rule 79)."""
 
     def __post_init__(self) -> None:
         isr = self.isr

@@ -474,7 +474,9 @@ def after_disk_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
 # --- reassignment ----------------------------------------------------------------------------------------
 
 
-def with_reassignment_started(old: PartitionImage, target: Assignment, *, keeps_elr: bool) -> PartitionImage:
+def with_reassignment_started(
+    old: PartitionImage, target: Assignment, *, keeps_elr: bool, throttle: int = 0
+) -> PartitionImage:
     """Start a reassignment to the target. New replicas are added immediately, and old ones stay until it is
     finished. Replicas that an earlier reassignment added and that are not needed are removed immediately.
 
@@ -486,7 +488,8 @@ def with_reassignment_started(old: PartitionImage, target: Assignment, *, keeps_
     removing = tuple(member for member in old.replicas if member not in target and member in needed)
     adding = tuple(member for member in target if member not in original)
     replicas = (*target, *removing)
-    if (replicas, adding, removing) == (old.replicas, old.adding, old.removing):
+    throttle = throttle if adding else 0
+    if (replicas, adding, removing, throttle) == (old.replicas, old.adding, old.removing, old.throttle):
         return old
     elr = old.elr
     may_clear_elr = not keeps_elr and bool(old.isr)
@@ -500,6 +503,7 @@ def with_reassignment_started(old: PartitionImage, target: Assignment, *, keeps_
         elr=elr,
         adding=adding,
         removing=removing,
+        throttle=throttle,
         floors=tuple((member, epoch) for member, epoch in floors if member in replicas),
         partition_epoch=old.partition_epoch + 1,
     )

@@ -247,7 +247,8 @@ def reassign_partitions(
             raise InvalidRequest(reason=f"replicas {target[:REPLICAS_MAX]}: each once, at least one")
         if unknown := [member for member in target if member not in image.brokers]:
             raise InvalidRequest(reason=f"broker {unknown[0]} has not registered")
-        return with_reassignment_started(old, target, keeps_elr=image.feature_level >= KEPT_ELR_LEVEL)
+        keeps_elr = image.feature_level >= KEPT_ELR_LEVEL
+        return with_reassignment_started(old, target, keeps_elr=keeps_elr, throttle=item.throttle)
 
     return _apply_each(image, command.reassignments, change)
 

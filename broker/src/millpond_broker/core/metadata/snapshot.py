@@ -220,6 +220,7 @@ def _rarely_set_fields(state: PartitionImage) -> dict[str, Any]:
         "is_offline": True if state.is_offline else None,
         "unverified": list(state.unverified) or None,
         "unverified_epoch": state.unverified_epoch,
+        "throttle": state.throttle or None,
     }
     return {key: value for key, value in values.items() if value is not None}
 
@@ -257,6 +258,7 @@ def _to_partition(values: Sequence[Any]) -> PartitionImage:
         is_offline=rare.get("is_offline", False),
         unverified=tuple(rare.get("unverified", ())),
         unverified_epoch=rare.get("unverified_epoch"),
+        throttle=rare.get("throttle", 0),
     )
 
 

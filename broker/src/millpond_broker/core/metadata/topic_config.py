@@ -152,8 +152,7 @@ class TopicConfig:
     catch_up_rate: int | None = _integer_field(None, 1, 2**62, unlimited=True, level=REBALANCE_LEVEL)
     """A hard limit for each new or returning replica of a partition, in bytes per second. It includes new
     writes, so a replica never catches up if producers write faster. It does not apply while the partition is
-    rejecting writes. Use an even number: `millpond cluster rebalance` stores its throttle here as an odd
-    number, and removes odd values."""
+    rejecting writes."""
     restoring: int = _integer_field(0, 0, 2**62, level=RESTORING_LEVEL)
     """Set to the backup number while `millpond restore` is restoring the topic. Other clients cannot read
     from or write to the topic until it is reset to 0."""

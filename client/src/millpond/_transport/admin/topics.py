@@ -186,7 +186,11 @@ async def brokers(connection: Connection, deadline: Deadline) -> tuple[list[Brok
 
 
 async def reassign(
-    connection: Connection, name: str, replicas: Mapping[int, Iterable[int]], deadline: Deadline
+    connection: Connection,
+    name: str,
+    replicas: Mapping[int, Iterable[int]],
+    deadline: Deadline,
+    throttle: int = 0,
 ) -> TopicView:
     """Start moving partitions to other brokers."""
     request = admin_pb2.ReassignPartitionsRequest(
@@ -195,6 +199,7 @@ async def reassign(
             admin_pb2.PartitionReplicas(partition=number, replicas=members)
             for number, members in sorted(replicas.items())
         ],
+        throttle=throttle,
     )
     response = await connection.call_any(ADMIN, "ReassignPartitions", request, deadline)
     return await _topic_once_in_view(connection, response, deadline)

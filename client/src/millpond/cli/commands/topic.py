@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from millpond._core.mistaken_times import is_future
-from millpond._core.rebalance import Move, shared_throttle
+from millpond._core.rebalance import Move
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
@@ -187,11 +187,9 @@ def _print_topic(common: CommonOptions, topic: TopicDescription, *, hides_defaul
         return
     print(_topic_summary(topic))
     print(f"id: {topic.id}")
-    config = dict(topic.config)
-    if throttle := shared_throttle(config):
-        config["catch_up_rate"] = "-1"  # the topic has no limit of its own
+    if throttle := max(partition.throttle for partition in topic.partitions):
         print(f"rebalance throttle: {round(throttle / (1 << 20), 4):g} MiB/s")
-    settings = [f"{key}={value}" for key, value in sorted(config.items())]
+    settings = [f"{key}={value}" for key, value in sorted(topic.config.items())]
     if hides_defaults:
         from millpond._definitions.planning_topics import DEFAULT_SETTINGS  # noqa: PLC0415 - slow to load
 
