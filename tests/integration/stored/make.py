@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.support.history import RELEASED, ROOT, SOURCES, NoHistory, extract_source
+from tests.support.history import LEGACY, RELEASED, ROOT, SOURCES, NoHistory, extract_source
 
 HERE: Final = Path(__file__).parent
 RELEASES_OF: Final = {
@@ -23,8 +23,16 @@ RELEASES_OF: Final = {
     "queue": RELEASED,
     "up": RELEASED[:1],
     "jobs": RELEASED[RELEASED.index("2e65ba788") :],
+    "unowned-jobs": (LEGACY,),
+    "backup": RELEASED[1:],  # the first release has no backups
 }
 """The releases that have an archive of each kind."""
+PROGRAMS: Final = {
+    "jobs": [HERE / "fill_jobs.py"],
+    "unowned-jobs": [HERE / "fill_unowned_jobs.py"],
+    "backup": [HERE / "fill_backup.py"],
+}
+"""Where `fill.py` does not make the archive."""
 EXPECTED: Final = "expected.json"
 LEFT_OUT: Final = ("log", "lock", "holder", "broker.toml")
 """Files that a start writes anew, and that tell of the machine."""
@@ -35,7 +43,7 @@ def make(kind: str, release: str) -> None:
     with tempfile.TemporaryDirectory() as name:
         code, directory = Path(name) / "code", Path(name) / "data"
         extract_source(release, code)
-        program = [HERE / "fill_jobs.py"] if kind == "jobs" else [HERE / "fill.py", kind]
+        program = PROGRAMS.get(kind, [HERE / "fill.py", kind])
         paths = [*(code / source for source in SOURCES), ROOT]
         printed = subprocess.check_output(
             [sys.executable, "-P", *program, directory],

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from millpond import embedded
+from millpond.backup import opened, restore
 from millpond.testing import LocalCluster
 from tests.integration.stored.archives import check, extracted
-from tests.integration.stored.make import EXPECTED
+from tests.integration.stored.make import EXPECTED, RELEASES_OF
 from tests.support.history import RELEASED
 
 
@@ -17,6 +18,15 @@ from tests.support.history import RELEASED
 async def test_a_broker_has_all_that_a_release_stored(tmp_path: Path, release: str) -> None:
     expected = extracted("broker", release, tmp_path)
     async with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout=30.0) as client:
+        await check(client, expected)
+
+
+@pytest.mark.parametrize("release", RELEASES_OF["backup"])
+async def test_the_backup_of_a_release_restores_all_that_it_stored(tmp_path: Path, release: str) -> None:
+    expected = extracted("backup", release, tmp_path)
+    async with LocalCluster() as cluster, cluster.client(timeout=30.0) as client:
+        async with opened(str(tmp_path / "backup")) as store:
+            await restore(client, store)
         await check(client, expected)
 
 
