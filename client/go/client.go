@@ -147,6 +147,10 @@ func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client,
 	c.publish(first.view)
 	c.credential.accepted(c.log)
 	c.watching.Go(func() { c.keepWatching(first) })
+	if c.view.Load().featureLevel < previousLevel {
+		err = errorf(ErrUnsupportedFormat, "the brokers are too old for this client; upgrade them first")
+		return nil, errors.Join(err, c.Close())
+	}
 	return c, nil
 }
 

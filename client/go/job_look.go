@@ -97,7 +97,7 @@ func (j *Job) viewOf(ctx context.Context, stored *jobStatus) (view jobView, isCe
 func (j *Job) report(ctx context.Context, stored *jobStatus, found jobView) error {
 	v := j.tasks.producer.client.view.Load()
 	seesQueue := v.topics[j.tasks.queueOf(found.status.Call.Lane)] != nil
-	if v.featureLevel < jobsLevel || !seesQueue {
+	if !seesQueue {
 		return nil
 	}
 	report := command{Command: "report", Job: j.ID, Stamp: new(stored.stamp())}

@@ -314,17 +314,6 @@ func TestASchemaOfALaterFormLeavesTheCheckToTheWorker(t *testing.T) {
 	equal(t, errOf(task.check(map[string]int{"a": 1})), nil)
 }
 
-func TestOlderBrokersGetNoCommand(t *testing.T) {
-	c := &Client{ctx: t.Context(), timeout: tick}
-	c.view.Store(&view{featureLevel: jobsLevel - 1})
-	equal(t, errors.Is(c.awaitOwners(t.Context(), jobsLevel), ErrUnsupportedFormat), true)
-
-	c.view.Store(&view{featureLevel: stepsLevel - 1})
-	message, cancel := command{Command: "message"}, command{Command: "cancel", Force: true}
-	equal(t, errors.Is(c.awaitOwners(t.Context(), message.level()), ErrUnsupportedFormat), true)
-	equal(t, c.awaitOwners(t.Context(), cancel.level()), nil)
-}
-
 func TestAStateFollowsFromTheStatusAndTheMessage(t *testing.T) {
 	const nowMs = 1_000_000
 	for _, each := range []struct {

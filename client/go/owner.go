@@ -13,11 +13,6 @@ import (
 // The leader of a job's partition in the app's state topic is its owner, and decides each change of the job
 // (rules J1 to J14). This file carries commands there. Each can be sent again: a repeat changes nothing more.
 
-const (
-	jobsLevel  = 15 // from this feature level on, jobs have owners; older brokers never answer a command
-	stepsLevel = 17 // from this one on, owners know the command "message"
-)
-
 // command has the fields of all commands that this client sends.
 type command struct {
 	Command string `json:"command"`
@@ -33,15 +28,6 @@ type command struct {
 	IdempotencyKey string          `json:"idempotency_key,omitempty"` // "message"
 	Stamp          *string         `json:"stamp,omitempty"`           // "report"
 	Sighting       json.RawMessage `json:"sighting,omitempty"`        // "report"
-}
-
-// level returns the feature level that the command needs. Force needs none of its own: earlier owners ignore
-// it, and have no job that undoes its steps.
-func (c command) level() uint32 {
-	if c.Command == "message" {
-		return stepsLevel
-	}
-	return jobsLevel
 }
 
 // jobRequest is one call that wants a job to run.
@@ -91,9 +77,6 @@ func (a answer) unexpected() error {
 func (t *Tasks) ask(ctx context.Context, order command) (answer, error) {
 	c := t.producer.client
 	id, err := c.partitionOfKey(ctx, t.prefix+"state", "job:"+order.Job)
-	if err == nil {
-		err = c.awaitOwners(ctx, order.level())
-	}
 	if err != nil {
 		return answer{}, err
 	}
@@ -152,23 +135,6 @@ func sendCommand(
 			return result.Value, nil
 		}
 	}
-}
-
-// awaitOwners waits for a feature level, which rises some seconds after the last broker was upgraded.
-func (c *Client) awaitOwners(ctx context.Context, level uint32) error {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
-	defer cancel()
-	for v := c.view.Load(); v.featureLevel < level; v = c.view.Load() {
-		select {
-		case <-v.outdated:
-		case <-c.ctx.Done():
-			return errorf(ErrClientClosed, "the client is closed")
-		case <-ctx.Done():
-			const reason = "this job is more than a plain one, and needs newer brokers: upgrade all of them"
-			return errorf(ErrUnsupportedFormat, reason).because(ctx.Err())
-		}
-	}
-	return nil
 }
 
 // askToStart is ask for a command that gives a job a message. An owner creates no topic, so if it lacks that

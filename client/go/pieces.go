@@ -10,7 +10,6 @@ import (
 // gRPC shows only whole messages, so on a slow link a large one would look like silence. It goes in pieces
 // until its receiver has found the link fast, and again after a second without a large message (rule N4).
 const (
-	piecesLevel  = 11 // from this feature level on, all brokers take pieces and probes
 	pieceBytes   = 32 << 10
 	samplePieces = 16 // a link is fast if so many follow the first within sampleTime
 	sampleTime   = 125 * time.Millisecond

@@ -76,7 +76,7 @@ func (s *stream) run(ctx context.Context, c *Client, v *view, broker uint32, met
 		return asError(err)
 	}
 	address := strings.TrimPrefix(connection.Target(), targetScheme)
-	s.knowsSigns.Store(v.featureLevel >= piecesLevel)
+	s.knowsSigns.Store(true)
 	ctx = metadata.AppendToOutgoingContext(ctx, "millpond-signs", "1")
 	if wish := c.wish(address); wish != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "millpond-direct", wish)

@@ -33,6 +33,9 @@ type view struct {
 	outdated          chan struct{} // closed when the client has a newer view
 }
 
+// previousLevel is the feature level of the previous release, and the lowest that this client works with.
+const previousLevel = 26
+
 // partitionID names a partition. A topic that is made anew has another id.
 type partitionID struct {
 	topicID string
@@ -44,7 +47,7 @@ func (v *view) updated(update *pb.MetadataUpdate) *view {
 	changed := update.Changed
 	next := &view{
 		clusterID: hex.EncodeToString(changed.ClusterId), tenant: changed.Tenant, version: changed.Version,
-		batchBytesMax: int(changed.BatchBytesMax), featureLevel: changed.FeatureLevel,
+		batchBytesMax: int(changed.BatchBytesMax), featureLevel: changed.CurrentFeatureLevel,
 		brokers: map[uint32]*pb.Broker{}, topics: map[string]*pb.Topic{}, byID: map[string]*pb.Topic{},
 		outdated: make(chan struct{}),
 	}

@@ -183,12 +183,6 @@ CROSSINGS: Final = (
         reason="the embedded queue is the broker's storage; only users import embedded",
     ),
     Crossing(
-        "millpond_gateway",
-        "millpond.wire.feature_levels",
-        lazy=False,
-        reason="it has only the numbers that gateways compare with the level in the cluster's status",
-    ),
-    Crossing(
         "millpond._definitions",
         "millpond_broker.core",
         lazy=False,

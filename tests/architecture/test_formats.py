@@ -14,7 +14,7 @@ from millpond_broker.core.schedules import messages
 from millpond_broker.metadata import command_codec, raft_log
 from millpond_broker.rpc.peers import handshake
 from millpond_broker.storage import directory
-from tests.support.history import RELEASED
+from tests.support.history import RELEASED, ROOT, SOURCES
 
 PAGE = Path(__file__).parents[2] / "docs/internals/formats.md"
 
@@ -55,3 +55,15 @@ def test_all_that_is_not_released_shares_one_feature_level() -> None:
     named = re.findall(r"\blevel\s(\d+)", PAGE.read_text(encoding="utf-8"))
     assert max(map(int, named)) == released + 1
     assert feature_levels.FEATURE_LEVEL in (released, released + 1)
+
+
+def test_no_gate_is_for_a_level_that_every_cluster_has() -> None:
+    """So each release deletes the gates of the one before. Only the replay of stored metadata keeps them."""
+    levels = {name: it for name, it in vars(feature_levels).items() if name.endswith("_LEVEL")}
+    previous = levels.pop("PREVIOUS_LEVEL")
+    assert previous == max(levels_of_releases().values())
+    assert [name for name, level in levels.items() if level <= previous] in ([], ["FEATURE_LEVEL"])
+    old_gate = re.compile(r"stored_levels|feature_level(\(\))? *[<>]=? *\d")
+    sources = [path for source in SOURCES for path in (ROOT / source).rglob("*.py")]
+    gates = [path for path in sources if old_gate.search(path.read_text(encoding="utf-8"))]
+    assert [path for path in gates if path.parent.parts[-2:] != ("core", "metadata")] == []

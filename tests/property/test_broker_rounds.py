@@ -12,7 +12,6 @@ import pytest
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import CorruptBatch, OutOfOrderSequence, QueueFull
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.peers import replication_messages
 from millpond_broker.peers.port import Purpose
 from millpond_broker.serving.produce_admission import Batch
 from millpond_broker.storage.log import Log
@@ -131,14 +130,9 @@ def test_a_turn_does_not_exceed_the_depth_of_a_queue():
     play(story, brokers=1, voters=1)
 
 
-@pytest.mark.parametrize(
-    ("rows_level", "expected"),
-    [(24, {"Pushes": 6, "Acknowledgements": 6}), (1000, {"Pushed": 60, "Acknowledged": 60})],
-    ids=["rows", "below the feature level"],
-)
-def test_the_partitions_of_a_request_share_their_replication_messages(monkeypatch, rows_level, expected):
+def test_the_partitions_of_a_request_share_their_replication_messages():
+    expected = {"Pushes": 6, "Acknowledgements": 6}
     sent = Counter()
-    monkeypatch.setattr(replication_messages, "ROWS_LEVEL", rows_level)
 
     def count(purpose, message):
         if purpose == Purpose.REPLICATION.value:

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import BrokerNotReady
-from millpond.wire.feature_levels import TOPIC_SETTINGS_LEVEL
+from millpond_broker.core.metadata.stored_levels import TOPIC_SETTINGS_LEVEL
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.seeds import seeds
 from tests.support.waiting import until

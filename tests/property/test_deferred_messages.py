@@ -10,14 +10,10 @@ import pytest
 
 from millpond.errors import BrokerNotReady, UnsupportedFormat
 from millpond.wire import compression
-from millpond.wire.feature_levels import DEFERRED_LEVEL, FEATURE_LEVEL
 from millpond.wire.partitioner import partition_for
-from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.internal_topics import QUEUES
-from millpond_broker.core.queues import available_records
 from millpond_broker.queues import transfers
 from tests.property.damaging import damage
-from tests.sim.cluster import script
 from tests.sim.cluster.group import COORDINATORS, small_coordinators
 from tests.sim.cluster.script import play, state_of, within
 from tests.sim.loop import OWNER
@@ -174,22 +170,4 @@ def test_workers_get_a_batch_that_the_broker_cannot_decompress(options, monkeypa
         assert refused
         assert_each_once([it for it in begun if it.key != b"x" or it.attempt > 1], [*range(90)], options)
 
-    play(story)
-
-
-@pytest.mark.parametrize("options", [{}, {"order": "key"}], ids=["plain", "order"])
-def test_a_full_queue_goes_on_when_the_feature_level_rises(options, monkeypatch):
-    async def story(world, client):
-        await client.admin.create_topic("orders", partitions=1)
-        await send(client, "x" * (available_records.OPEN_MAX + 10) + "ab")
-        async with working(client, fails_for=3600, **options) as begun:
-            await asyncio.sleep(3)
-            assert table_of(world).is_full
-            assert {each.key for each in begun} == {b"x"}
-            monkeypatch.setattr(planner, "FEATURE_LEVEL", FEATURE_LEVEL)
-            await within(15, lambda: {b"a", b"b"} <= {each.key for each in begun})
-        assert_each_once(begun, [0, 50, 51] if options else [*range(52)], options)
-
-    for module in (planner, script):
-        monkeypatch.setattr(module, "FEATURE_LEVEL", DEFERRED_LEVEL - 1)
     play(story)

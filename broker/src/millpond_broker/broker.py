@@ -31,7 +31,13 @@ from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
 from millpond_broker.cluster.duplicates import Duplicates
 from millpond_broker.cluster.event_recorder import EventRecorder
-from millpond_broker.cluster.feature_level import check_hold, record_before_append, record_rises
+from millpond_broker.cluster.feature_level import (
+    check_directory_allows_hold,
+    has_older_data,
+    peer_level_min,
+    record_before_append,
+    record_rises,
+)
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
@@ -50,6 +56,7 @@ from millpond_broker.core.cluster.early_warnings import (
 )
 from millpond_broker.core.cluster.events import Decisions, EventBuffer
 from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
+from millpond_broker.core.cluster.planner import PlanOptions
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import Command, RegisterBroker
@@ -260,7 +267,7 @@ class Broker:
         """
         directory = await self._disk.run(self._open_directory)
         try:
-            check_hold(self.options.feature_level_max, directory.feature_level, may_rise=True)
+            check_directory_allows_hold(self.options.feature_level_hold, directory)
             await self._run_in_directory(directory, address, ready, stopping)
         finally:
             directory.close()
@@ -279,7 +286,7 @@ class Broker:
         streams = self._peers
         incarnation = new_incarnation(self._boot_id, self._new_id())
         self.start_number = start_number(incarnation)
-        me = Peer(options.broker_id, directory.directory_id, incarnation, b"")
+        me = Peer(options.broker_id, directory.directory_id, incarnation, b"", peer_level_min(directory))
         peer_requests = PeerRequests(me, self._answer_bootstrap, self._voter_role, self.tunnel_ends)
         self.peer_address = options.peer_address
         if streams is not None:
@@ -406,6 +413,7 @@ class Broker:
             incarnation=incarnation,
             clock=clock,
             streams=streams,
+            plan=PlanOptions(lifts=has_older_data(directory)),
             feature_level_max=options.feature_level_max,
         )
         controller = Controller(host, digests)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions
-from millpond_broker.cluster.feature_level import record_before_append
+from millpond_broker.cluster.feature_level import peer_level_min, record_before_append
 from millpond_broker.cluster.move import move_if_needed
 from millpond_broker.cluster.takeover import Alone, Takeover, end_takeover
 from millpond_broker.config import Config
@@ -106,6 +107,8 @@ class ClusterSetup:
         await self._bootstrap.make_formatted(directory)
         record = await on_disk(disk, directory, lambda: read_cluster_record(files, directory.path))
 
+        level_min = peer_level_min(directory)
+
         async def open_voter(addresses: Mapping[int, str], *, is_moving: bool = False) -> GroupMetadataLog:
             return await GroupMetadataLog.open(
                 self._files,
@@ -114,7 +117,9 @@ class ClusterSetup:
                 directory_id=directory.directory_id,
                 new_id=self._new_id,
                 run_blocking=self._disk.run,
-                make_links=lambda events: self._port.links(_Admission(events, lambda: self._log, loop)),
+                make_links=lambda events: self._port.links(
+                    _Admission(events, lambda: self._log, loop, level_min)
+                ),
                 configured=addresses,
                 address=self._advertise,
                 was_added=record is not None and record.added_as == self._broker_id,
@@ -162,12 +167,16 @@ class _Admission:
     """Wraps a voter's `PeerEvents`, and also uses the observed metadata to decide which peers to admit."""
 
     def __init__(
-        self, voter: PeerEvents, log: Callable[[], MemberLog | None], loop: asyncio.AbstractEventLoop
+        self,
+        voter: PeerEvents,
+        log: Callable[[], MemberLog | None],
+        loop: asyncio.AbstractEventLoop,
+        level_min: int,
     ) -> None:
         self._voter = voter
         self._log = log
         self._loop = loop
-        self.identity = voter.identity
+        self.identity = lambda: replace(voter.identity(), peer_level_min=level_min)
         self.on_connected = voter.on_connected
         self.on_disconnected = voter.on_disconnected
         self.on_message = voter.on_message

@@ -27,8 +27,6 @@ from millpond._transport.producer.transactional import Transactional
 from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.durations import Duration
-from millpond.wire.errors import UnsupportedFormat
-from millpond.wire.feature_levels import VALUES_LEVEL
 from millpond.wire.needs import NEED_CODES, Need
 
 __all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]
@@ -81,12 +79,9 @@ class ScheduleAdmin:
 
         Raises:
             UnknownTopic: The topic does not exist.
-            UnsupportedFormat: `values` is set, and not all brokers have been upgraded to support it.
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)
-        if values and self._connection.view.feature_level < VALUES_LEVEL:
-            raise UnsupportedFormat(what="values are listed once all brokers have been upgraded")
         found = await scheduling.list_scheduled(
             self._connection, view.topic_id, limit, deadline, values=values
         )

@@ -14,7 +14,6 @@ from millpond.backup import _moment as moment
 from millpond.backup._scope import Scope
 from millpond.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.coordinators import holds
-from millpond_broker.transactions import coordinator
 from millpond_broker.transactions.commit_gate import CommitGate
 from tests.support.cluster import values
 from tests.support.served_broker import serving
@@ -154,13 +153,6 @@ async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(shop, store, m
     after_positions(monkeypatch, lambda: bill(shop))
     (missing,) = (await back_up(shop, store, topics=["orders", "invoices"])).missing
     assert "could not be paused" in missing
-
-
-async def test_during_an_upgrade_a_backup_says_what_it_cannot_promise(shop, store, monkeypatch):
-    monkeypatch.setattr(coordinator, "HELD_COMMITS_LEVEL", 1000)
-    saved = await back_up(shop, store)
-    assert saved.missing == ()
-    assert "until all brokers are upgraded" in saved.notes[0]
 
 
 async def test_holds_are_bounded_in_length_and_number():

@@ -2,8 +2,6 @@
 
 import time
 import uuid
-from dataclasses import replace
-from types import SimpleNamespace
 
 import grpc
 import jwt
@@ -15,9 +13,7 @@ from millpond.errors import Forbidden, InvalidRequest, MillpondError, Unauthenti
 from millpond.gateways import ProviderSignIn
 from millpond.v1 import access_pb2
 from millpond_broker.access import jwts, providers
-from millpond_broker.access.issuers import set_issuer
 from millpond_broker.core.access import issuers
-from millpond_broker.core.access.credentials import IssuerSettings
 from millpond_broker.core.metadata import issuers as handlers
 from millpond_broker.metadata.command_codec import decode_snapshot, encode_snapshot
 from tests.integration.security.secured import secured
@@ -259,14 +255,6 @@ async def test_client_id_replaces_a_missing_audience_only_while_the_option_is_se
     # The previous release must be able to read the snapshot while no issuer has the option.
     images = image, corp.served.broker.metadata()
     assert [b"match_client_id" in encode_snapshot(each) for each in images] == [True, False]
-
-
-async def test_the_client_id_option_waits_for_its_feature_level(corp, provider):
-    broker = corp.served.broker
-    held = replace(broker.metadata(), feature_level=23)
-    settings = IssuerSettings("apps", provider.url, "shop", match_client_id=True)
-    with pytest.raises(InvalidRequest, match="feature level 24"):
-        await set_issuer(SimpleNamespace(metadata=lambda: held), settings, 0, replace=False, check=False)
 
 
 async def test_each_kind_of_console_rejection_is_logged_once(corp, provider, caplog):

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from millpond import testing
-from millpond._core.worker import lease
 from millpond.errors import InvalidRequest
 from tests.integration.handlers import runner_functions
 from tests.integration.queues.tenants import Tenants
@@ -81,13 +80,6 @@ async def test_a_token_is_refused_after_a_slot_and_before_an_upgrade(client, nam
     assert message.take_slot(1, "a")
     with pytest.raises(InvalidRequest, match="only once"):
         message.take_token(5, "a")
-    monkeypatch.setattr(lease, "RATES_LEVEL", 99)
-    await client.admin.create_topic(name, partitions=1)
-    async with client.producer() as producer:
-        await producer.send(name, b"v")
-    async with client.worker(name, group=name) as worker:
-        with pytest.raises(InvalidRequest, match="upgraded"):
-            (await anext(worker)).take_token(5, "a")
 
 
 def test_a_test_message_always_has_a_slot_and_checks_the_arguments():

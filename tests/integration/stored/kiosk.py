@@ -70,7 +70,19 @@ def declare(app: App, effects: Path, *, hanging: tuple[str, ...] = ()) -> dict[s
     }
 
 
+async def begin_jobs(app: App, effects: Path) -> None:
+    """Begin a job of each task, whose id is the task's name, and work until killed."""
+    tasks = declare(app, effects, hanging=("quote", *INTERRUPTED))
+    async with app.running():
+        ordered = await tasks["ordered"].using(id="ordered").aenqueue(Order(item="tea"))
+        await ordered.aresult(60)
+        for name in ("in_time", "expired", "cancelled"):
+            await tasks[name].using(id=name).aenqueue()
+        while (await app.job("cancelled").ainfo()).step != "never":
+            await asyncio.sleep(0.05)
+        await app.job("cancelled").acancel()
+        await asyncio.Event().wait()
+
+
 if __name__ == "__main__":
-    kiosk = App(NAME, bootstrap=sys.argv[1])
-    declare(kiosk, Path(sys.argv[2]), hanging=("quote", *INTERRUPTED))
-    kiosk.run()
+    asyncio.run(begin_jobs(App(NAME, bootstrap=sys.argv[1]), Path(sys.argv[2])))

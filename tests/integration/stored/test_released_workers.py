@@ -33,29 +33,19 @@ async def test_jobs_that_a_released_worker_left_in_a_timeout_or_a_refund_go_on(
     effects = tmp_path / "effects"
     effects.touch()
     async with UpgradedCluster(tmp_path, brokers=1) as cluster:
+        command = sys.executable, "-P", kiosk.__file__, cluster.bootstrap, effects
+        worker = await asyncio.create_subprocess_exec(*command, env=environment)
+        try:
+            await until(lambda: set(kiosk.INTERRUPTED) <= set(effects.read_text().split()))
+        finally:
+            worker.kill()
+            await worker.wait()
+
+        await cluster.upgrade(0)
         with closing(App(kiosk.NAME, bootstrap=cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
-            tasks = kiosk.declare(app, effects)
-            command = sys.executable, "-P", kiosk.__file__, cluster.bootstrap, effects
-            worker = await asyncio.create_subprocess_exec(*command, env=environment)
-            try:
-                ordered = await tasks["ordered"].aenqueue(kiosk.Order(item="tea"))
-                assert await ordered.aresult(WAIT_SECONDS) == "Order(item='tea', count=1, note=None)"
-
-                in_time, expired, cancelled = [
-                    await tasks[name].aenqueue() for name in ("in_time", "expired", "cancelled")
-                ]
-
-                async def is_waiting() -> bool:
-                    return (await cancelled.ainfo()).step == "never"
-
-                await until(is_waiting)
-                await cancelled.acancel()
-                await until(lambda: set(kiosk.INTERRUPTED) <= set(effects.read_text().split()))
-            finally:
-                worker.kill()
-                await worker.wait()
-
-            await cluster.upgrade(0)
+            kiosk.declare(app, effects)
+            in_time, expired, cancelled = map(app.job, ("in_time", "expired", "cancelled"))
+            assert await app.job("ordered").aresult(WAIT_SECONDS) == "Order(item='tea', count=1, note=None)"
             async with app.running():
                 assert await in_time.aresult(WAIT_SECONDS) == ["reserve", "confirm", "ship"]
                 assert await expired.aresult(WAIT_SECONDS) == ["look", "estimate", "guess", "offer"]

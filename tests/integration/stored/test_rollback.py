@@ -10,8 +10,9 @@ import pytest
 from millpond._definitions import state
 from millpond.errors import UnsupportedFormat
 from millpond.testing import LocalCluster
-from millpond.wire.feature_levels import DEFINITIONS_LEVEL, FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.metadata.commands import HOLD_VARIABLE
+from millpond_broker.rpc.convert import DEFINITIONS_LEVEL
 from tests.integration.stored.archives import check, extracted
 from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import until
@@ -118,10 +119,7 @@ async def test_after_the_rise_a_backup_leads_back(released, tmp_path):
         await check(client, expected)
 
 
-@pytest.mark.parametrize("release", RELEASED[RELEASED.index("18d11c713") :])
-async def test_the_released_commands_export_and_apply_after_the_rise(release, tmp_path):
-    released = tmp_path / release
-    extract_source(release, released)
+async def test_the_released_commands_export_and_apply_after_the_rise(released, tmp_path):
     async with LocalCluster() as cluster, cluster.client() as client:
         await client.admin.create_topic("orders", partitions=5)
         exported = await command("export", "-b", cluster.bootstrap, code=released)

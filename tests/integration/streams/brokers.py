@@ -15,7 +15,7 @@ from millpond_broker.access.certificates import CertificateFiles, TlsFiles
 from millpond_broker.core.replication.messages import Acknowledgement, Push
 from millpond_broker.peers.control_messages import Asked, Ping, Pong, Replied
 from millpond_broker.peers.port import Peer, PeerStream, Purpose
-from millpond_broker.peers.replication_messages import Acknowledged, Pushed
+from millpond_broker.peers.replication_messages import Acknowledgements, Pushes
 from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.server import PeerPortOptions
@@ -94,12 +94,12 @@ def answer(number: int) -> Replied:
     return Replied(number, Pong(b"i" * 16))
 
 
-def push(number: int, data: bytes) -> Pushed:
-    return Pushed(TOPIC, number, Push(1, 1, number, 0, 0), data)
+def push(number: int, data: bytes) -> Pushes:
+    return Pushes([(TOPIC, number, Push(1, 1, number, 0, 0, compacted_to=0), data)])
 
 
-def acknowledged(number: int) -> Acknowledged:
-    return Acknowledged(TOPIC, number, Acknowledgement(1, 1, number, number))
+def acknowledged(number: int) -> Acknowledgements:
+    return Acknowledgements([(TOPIC, number, Acknowledgement(1, 1, number, number))])
 
 
 async def receive(stream: PeerStream, count: int) -> list[object]:

@@ -117,7 +117,9 @@ async def test_a_slow_receiver_holds_its_sender_and_no_more_than_its_bound(
         await asyncio.sleep(0.02)
         assert held() < RECEIVED_BYTES_MAX + 2 * MIB
         taken += await near.receive()
-    assert [(message.partition, len(message.data)) for message in taken] == [(n, MIB) for n in range(64)]
+    assert [(number, len(data)) for each in taken for _, number, _, data in each.rows] == [
+        (n, MIB) for n in range(64)
+    ]
     far.send(push(99, b"the end"))
     assert await receive(near, 1) == [push(99, b"the end")]
 

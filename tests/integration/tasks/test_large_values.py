@@ -11,9 +11,8 @@ import pytest
 
 from millpond import mirror
 from millpond.backup import back_up, opened, restore
-from millpond.errors import InvalidArguments, InvalidConfig, JobFailed, RecordTooLarge, UnsupportedFormat
+from millpond.errors import InvalidArguments, InvalidConfig, JobFailed, RecordTooLarge
 from millpond.tasks import App, TaskAdmin, current
-from millpond.tasks.backends import cluster as cluster_backend
 from millpond.testing import LocalCluster
 from tests.integration.mirror.pair import Pair
 from tests.integration.tasks.conftest import World, working
@@ -161,8 +160,6 @@ def test_brokers_that_cannot_keep_such_values_are_named(millpond_cluster, name, 
                 pass
 
     check(4_200_000, InvalidConfig, "limits.batch_bytes_max of at least 4352672")
-    monkeypatch.setattr(cluster_backend, "LARGE_VALUES_LEVEL", 1000)
-    check(2_000_000, UnsupportedFormat, f"{OPTION}.* needs newer brokers")
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, Protocol
 
-from millpond.wire.feature_levels import REPLICATION_LEVEL
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.core.metadata.apply import EMPTY, CommandResult, MetadataImage, apply
 from millpond_broker.core.metadata.commands import Envelope, InitCluster, Voter
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
@@ -95,7 +95,7 @@ class Voters:
         initial_voters: tuple[Voter, ...],
         note: Callable[[str, Any], None],
         *,
-        feature_level: int = REPLICATION_LEVEL,
+        feature_level: int = PREVIOUS_LEVEL,
         doubled: float = 0.01,
         lag_seconds: float = 0.01,
     ) -> None:

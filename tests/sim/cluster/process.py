@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from millpond.v1 import produce_pb2
 from millpond.wire.errors import NotADataDirectory
-from millpond.wire.feature_levels import COMPARISON_LEVEL, FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker import app
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.config import Config, load
@@ -166,7 +166,7 @@ class BrokerHost:
             return
         self.world.loop.block(owner, self.speed.most + self.speed.stall)
         replicas = None if self.broker is None else self.broker._partitions
-        if self.is_ready and replicas is not None and replicas._view.image.feature_level >= COMPARISON_LEVEL:
+        if self.is_ready and replicas is not None:
             calls = [frame.f_code.co_name for frame, _ in traceback.walk_stack(None)]
             self.world.synced_on_loop(f"{owner} syncs {path} in {' < '.join(calls[:14])}")
 

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final
 from zlib import crc32
 
-from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.config import Config
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import Voter
@@ -54,7 +54,7 @@ class World:
         seed: int,
         brokers: int = 3,
         *,
-        feature_level: int = REPLICATION_LEVEL,
+        feature_level: int = PREVIOUS_LEVEL,
         lag_seconds: float = 0.01,
         voters: int | None = None,
     ) -> None:

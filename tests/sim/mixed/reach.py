@@ -68,7 +68,7 @@ _REASONS: Final = {
     ),
     "a webhook is called over a real socket": ("queue setting webhook", "queue setting webhook_secret"),
     "it takes weeks of uptime, which `tests/property/test_year.py` plays": ("queue setting abandoned",),
-    "it is proposed only at feature level 1, and runs begin at level 2": ("command ChangePartitions",),
+    "only releases at feature level 1 have proposed it": ("command ChangePartitions",),
 }
 EXCEPTIONS: Final[Mapping[str, str]] = {name: reason for reason, names in _REASONS.items() for name in names}
 """What random runs never reach, and why."""

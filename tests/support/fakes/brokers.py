@@ -7,13 +7,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
+from millpond_broker.core.cluster.log_reports import LogReporter, ReportedLogs
+from millpond_broker.core.cluster.planner import plan
+from millpond_broker.core.cluster.sessions import BrokerSession
 from millpond_broker.core.metadata.apply import EMPTY, Applied, MetadataImage, PartitionImage, apply
 from millpond_broker.core.metadata.commands import (
     ClaimController,
@@ -127,7 +130,6 @@ class Node:
     async def _served(self, other: Node, end: End, purpose: Purpose) -> None:
         def answer(_peer: Peer, question: Question) -> Awaitable[Reply]:
             assert isinstance(question, ReplicaFetch), "replicas ask nothing else"
-            assert self.cluster.level >= REPLICA_FETCH_LEVEL, "an older broker would end the stream"
             return other.partitions.serve_fetch(question)
 
         if purpose is Purpose.REPLICATION:
@@ -246,6 +248,11 @@ class Node:
         self.group_commit.close()
         self.directory.close()
 
+    def session(self) -> BrokerSession:
+        """What its heartbeats tell the controller."""
+        logs = ReportedLogs().after(LogReporter().changes(self.partitions.log_reports()), 0)
+        return BrokerSession(self.epoch, 0, self.image.version, self.cluster.level, is_heard=True, logs=logs)
+
     def partition(self) -> Partition:
         return self.partitions.find(TOPIC, 0)
 
@@ -309,6 +316,14 @@ class Brokers:
         if not isinstance(result, Applied):
             raise result.error
         return result.value
+
+    async def control(self) -> None:
+        """Propose what the controller plans from the replicas' reports, until cancelled."""
+        for now_ms in count(0, 100):
+            sessions = {key: node.session() for key, node in self.nodes.items() if node.task is not None}
+            for command in plan(self.image, sessions, now_ms):
+                self.propose(command)
+            await asyncio.sleep(0.1)
 
     async def latest(self) -> MetadataImage:
         """The metadata as they are now."""

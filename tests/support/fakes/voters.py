@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 
-from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
 from millpond_broker.core.metadata.commands import Command, Envelope, InitCluster, RegisterBroker, Voter
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
@@ -46,7 +46,7 @@ class Voters:
 
     def __init__(self, *broker_ids: int) -> None:
         voters = tuple(Voter(key, directory_of(key), address_of(key)) for key in broker_ids)
-        first = Envelope(CLUSTER_ID, 1, 0, InitCluster(CLUSTER_ID, voters, REPLICATION_LEVEL))
+        first = Envelope(CLUSTER_ID, 1, 0, InitCluster(CLUSTER_ID, voters, PREVIOUS_LEVEL))
         self.envelopes = [first]
         self.leader: int | None = None
         self.term = 0

@@ -24,7 +24,6 @@ from typing import Final
 
 from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token, token_id_of
 from millpond.wire.errors import InvalidConfig, MillpondError
-from millpond.wire.feature_levels import ACCESS_LEVEL, WITHDRAWALS_LEVEL
 from millpond.wire.text_files import text_of
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import SetToken
@@ -80,14 +79,11 @@ class AdminToken:
         if name is None:
             return []
         writing = tasks.create_task(self._ensure_tokens(name, metadata), name="admin token")
-        if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
-            reason = "brokers of an older version are running"
-        else:
-            reason = "not all brokers have joined, or no controller answers"
-            self.why_not_ready = "starting: waiting for the administrator's token"
-            await until_stopped(stopping, asyncio.wait((writing,), timeout=READY_SECONDS_MAX))
-            self.why_not_ready = None
+        self.why_not_ready = "starting: waiting for the administrator's token"
+        await until_stopped(stopping, asyncio.wait((writing,), timeout=READY_SECONDS_MAX))
+        self.why_not_ready = None
         if not writing.done() and not stopping.is_set():
+            reason = "not all brokers have joined, or no controller answers"
             event(_log, logging.WARNING, "admin_token_waits", reason=reason)
         return [writing]
 
@@ -109,8 +105,7 @@ class AdminToken:
             return token_id in image.access.tokens or image.access.has_withdrawals
 
         def is_own_turn(image: MetadataImage) -> bool:
-            is_lowest = self._broker_id == min(image.voters, default=self._broker_id)
-            return is_lowest and image.feature_level >= WITHDRAWALS_LEVEL
+            return self._broker_id == min(image.voters, default=self._broker_id)
 
         await metadata.wait(lambda image: is_settled(image) or is_own_turn(image))
         if is_settled(metadata.image):
@@ -143,7 +138,6 @@ def read_first_token(path: Path | None) -> str | None:
 
 async def _ensure_token(name: str, token_id: str, path: Path, metadata: Metadata, clock: Clock) -> None:
     """Create a token and write it to the file (mode 0600), unless the file already has a valid one."""
-    await metadata.wait(lambda image: image.feature_level >= ACCESS_LEVEL)
     try:
         if (token := await asyncio.to_thread(_read_token, path)) is not None:
             known = metadata.image.access.tokens.get(token_id)

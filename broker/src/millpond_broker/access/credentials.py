@@ -11,8 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from millpond.wire.credentials import ScramKeys, Verifier, spare_id_of
-from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond.wire.feature_levels import ACCESS_LEVEL, OTHER_KEYS_LEVEL
+from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.commands import DeleteUser, RevokeToken, SetToken, SetUser
 from millpond_broker.metadata.proposer import Proposing
@@ -37,7 +36,6 @@ class Credentials:
 
     async def create_token(self, token_id: str, name: str, token_hash: bytes, lifetime_ms: int | None) -> int:
         """Store the hash of a new token for the principal `name`. Repeating the request changes nothing."""
-        self._check_feature_level()
         if (known := self.access.tokens.get(token_id)) is not None:
             if (known.name, known.token_hash) != (name, token_hash):
                 raise InvalidRequest(reason=f"token {token_id!r} already exists")
@@ -63,7 +61,6 @@ class Credentials:
         self, name: str, verifier: Verifier, other_keys: tuple[ScramKeys, ...], *, exists: bool
     ) -> int:
         """Add a user, or change the password of one that `exists`."""
-        self._check_feature_level()
         known = self.access.users.get(name)
         if known is not None and known.verifier == verifier:
             return self._metadata.image.version
@@ -71,8 +68,6 @@ class Credentials:
             raise InvalidRequest(reason=f"there is no user {name!r}")
         if known is not None and not exists:
             raise InvalidRequest(reason=f"user {name!r} already exists")
-        if self._metadata.image.feature_level < OTHER_KEYS_LEVEL:
-            other_keys = ()  # older brokers could not apply the command
         return await self._propose(SetUser(name, *verifier, other_keys))
 
     async def delete_user(self, name: str) -> int:
@@ -80,10 +75,5 @@ class Credentials:
         return await self._propose(DeleteUser(name))
 
     async def _propose(self, command: SetToken | RevokeToken | SetUser | DeleteUser) -> int:
-        self._check_feature_level()
         await self._metadata.propose(command)
         return self._metadata.image.version
-
-    def _check_feature_level(self) -> None:
-        if self._metadata.image.feature_level < ACCESS_LEVEL:
-            raise BrokerNotReady(reason="tokens and users are available once all brokers have been upgraded")

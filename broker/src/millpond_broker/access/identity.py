@@ -40,7 +40,6 @@ from millpond.wire.credentials import (
     verifier_of,
 )
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Unauthenticated
-from millpond.wire.feature_levels import ACCESS_LEVEL
 from millpond_broker.access.jwts import HasMetadata, Jwt, Jwts
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
@@ -201,7 +200,6 @@ class Identity:
             return Caller(Principal(shown.common_name, "certificate"))
         if not self._is_required:
             return Caller(ANONYMOUS)
-        self._check_feature_level()
         if is_jwt(rest.strip()):
             self.reject("the token's issuer (claim 'iss') is not in `millpond issuer list`", shown.address)
         if shown.authorization:
@@ -209,11 +207,6 @@ class Identity:
         # No warning: this is how each gateway learns at its start that the cluster requires credentials.
         missing = "this cluster requires a token, a password or a certificate"
         return self.reject(missing, shown.address, level=logging.INFO)
-
-    def _check_feature_level(self) -> None:
-        """Raise BrokerNotReady until the cluster supports tokens. In a new cluster that takes a moment."""
-        if self._broker.metadata().feature_level < ACCESS_LEVEL:
-            raise BrokerNotReady(reason="tokens are not available until all brokers have been upgraded")
 
     def reject(
         self, reason: str, address: str, token_id: str = "", *, kind: str = "", level: int = logging.WARNING
@@ -241,7 +234,6 @@ class Identity:
         token_id = token_id_of(text)
         if token_id is None:
             self.reject("the token is incomplete or malformed", address)
-        self._check_feature_level()
         tokens = self._broker.metadata().access.tokens
         token_hash = hash_of(text)
         if (spare_id := spare_id_of(token_hash)) in tokens:

@@ -10,9 +10,7 @@ import logging
 from contextlib import suppress
 from typing import Final
 
-from millpond.wire.credentials import check_client_id_level
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.feature_levels import ISSUERS_LEVEL
+from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond_broker.access import providers
 from millpond_broker.access.jwts import HasMetadata
 from millpond_broker.cluster.controller import Controller
@@ -38,10 +36,6 @@ async def set_issuer(
 ) -> int:
     """Store an issuer, and return the metadata version. See `admin.add_issuer`."""
     image = broker.metadata()
-    if image.feature_level < ISSUERS_LEVEL:
-        raise BrokerNotReady(reason="issuers are available once all brokers have been upgraded")
-    if settings.match_client_id:
-        check_client_id_level(image.feature_level)
     check_settings(settings, image.access.issuers)
     known = image.access.issuers.get(settings.name)
     if known is not None and known.settings != settings and not replace:

@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.errors import NotADataDirectory
-from millpond.wire.feature_levels import REPLICATION_LEVEL
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import AddVoter, Envelope, InitCluster, Voter
 from millpond_broker.metadata.command_codec import decode, encode
@@ -265,7 +265,7 @@ class Bootstrap:
             else:
                 voters.append(Voter(broker_id, answers[broker_id].peer.directory_id, address))
         cluster_id = self._new_id()
-        await self._format(directory, _first_command(cluster_id, tuple(voters), REPLICATION_LEVEL))
+        await self._format(directory, _first_command(cluster_id, tuple(voters), PREVIOUS_LEVEL))
         event(_log, logging.INFO, "cluster_founded", cluster=cluster_id.hex(), voters=len(voters))
 
     async def _adopt(self, directory: DataDirectory, peer: Peer, first: bytes) -> bool:
@@ -289,8 +289,7 @@ class Bootstrap:
             raise NotADataDirectory(
                 path=str(directory.path),
                 reason=f"in its cluster, broker {self._me} belongs to data directory {own.directory_id}, not"
-                f" {directory.directory_id}: a broker with a new disk needs a new id while that one runs,"
-                " or while brokers of older versions do",
+                f" {directory.directory_id}: a broker with a new disk needs a new id while that one runs",
             )
         await self._format(directory, first if isinstance(command, InitCluster) else None)
         event(_log, logging.INFO, "cluster_joined", by=type(command).__name__, told_by=peer.broker_id)

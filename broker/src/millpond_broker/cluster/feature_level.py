@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.feature_levels import FEATURE_LEVEL, FIRST_RECORDED_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import HOLD_VARIABLE, RaiseFeatureLevel
 from millpond_broker.core.metadata.image import MetadataImage
@@ -37,13 +37,13 @@ def record_before_append(files: Files, directory: DataDirectory, entries: Sequen
         return
     for entry in entries:
         command = decode(entry.data).command
-        if isinstance(command, RaiseFeatureLevel) and FIRST_RECORDED_LEVEL <= command.level <= FEATURE_LEVEL:
+        if isinstance(command, RaiseFeatureLevel) and PREVIOUS_LEVEL <= command.level <= FEATURE_LEVEL:
             directory.note_feature_level(files, command.level)
 
 
 async def record_rises(files: Files, directory: DataDirectory, metadata: Metadata, disk: Blocking) -> None:
     """Record and log each new level. Observers, and voters that get a snapshot, learn of it only here."""
-    for level in range(max(FIRST_RECORDED_LEVEL, directory.feature_level + 1), FEATURE_LEVEL + 1):
+    for level in range(max(PREVIOUS_LEVEL, directory.feature_level + 1), FEATURE_LEVEL + 1):
         await metadata.wait(partial(_has_reached, level))
         while directory.feature_level < level:
             try:
@@ -57,6 +57,27 @@ async def record_rises(files: Files, directory: DataDirectory, metadata: Metadat
 
 def _has_reached(level: int, image: MetadataImage) -> bool:
     return image.feature_level >= level
+
+
+def has_older_data(directory: DataDirectory) -> bool:
+    """Whether a release before the previous one has last run on the directory."""
+    return directory.starts is None and directory.feature_level < PREVIOUS_LEVEL
+
+
+def peer_level_min(directory: DataDirectory) -> int:
+    """Return the level that other brokers must state in a handshake.
+
+    The previous release states none, like all older ones. So it is admitted only during an upgrade from it.
+    """
+    return FEATURE_LEVEL if has_older_data(directory) or directory.feature_level == FEATURE_LEVEL else 0
+
+
+def check_directory_allows_hold(hold: int | None, directory: DataDirectory) -> None:
+    """Raise InvalidConfig unless a broker with this hold may start on the directory."""
+    if hold is not None and has_older_data(directory):
+        reason = "cannot hold data from before the previous release, since a first start on it is final"
+        raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
+    check_hold(hold or FEATURE_LEVEL, directory.feature_level, may_rise=True)
 
 
 def check_hold(hold: int, level: int, *, may_rise: bool) -> None:

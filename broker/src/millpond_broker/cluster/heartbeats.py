@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
-from millpond.wire.feature_levels import LOG_CHANGES_LEVEL
 from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.readiness import Readiness
@@ -324,8 +323,6 @@ class Heartbeats:
             self._wake.set()
 
     def _log_changes(self, image: MetadataImage) -> LogChanges:
-        if image.feature_level < LOG_CHANGES_LEVEL:  # the controller may expect all reports in each heartbeat
-            return LogChanges(tuple(self._logs()))
         return self._log_reporter.changes(self._logs())
 
     def _is_up_to_date(self, version: int) -> bool:

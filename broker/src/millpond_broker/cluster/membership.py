@@ -20,9 +20,8 @@ from millpond.wire.errors import (
     OperationTimeout,
     StorageFailed,
     StorageFull,
-    UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.cluster.starts import Starts
@@ -145,7 +144,6 @@ class Membership:
     async def _register(self, registration: RegisterBroker, hold: int | None) -> None:
         """Propose the registration until it is accepted, with the logs that are found missing by then."""
         logged_reason = ""
-        is_plain = False
         while True:
             await self._wait_for_fencing()
             try:
@@ -154,11 +152,7 @@ class Membership:
                 await self._record_start()
                 lost = await self.partitions.recover_missing_logs(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
-                is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL
-                command = registration
-                if is_plain:  # these fields exist only from REPLICATION_LEVEL on
-                    command = replace(registration, feature_level=0, previous_epoch=0, cuts=())
-                await self.metadata.propose(command, REGISTER_SECONDS_MAX)
+                await self.metadata.propose(registration, REGISTER_SECONDS_MAX)
             except (BrokerNotReady, Duplicate, OperationTimeout, StorageFailed, StorageFull) as error:
                 if str(error) != logged_reason:
                     logged_reason = str(error)
@@ -167,11 +161,6 @@ class Membership:
                 if isinstance(error, Duplicate) and self.starts is not None:
                     await self.starts.disown()  # the registered start runs while this one has the lock
                 await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
-            except UnsupportedFormat:
-                # Try again only if the plain form was chosen from an outdated image. That happens because a
-                # single voter replays its log from the beginning.
-                if not is_plain or self.metadata.image.feature_level < REPLICATION_LEVEL:
-                    raise
             else:
                 return
 
@@ -182,7 +171,7 @@ class Membership:
 
     async def _check_hold(self, hold: int) -> None:
         image = await self._fetch_latest_metadata()
-        is_being_created = not image.topics and image.feature_level < FEATURE_LEVEL - 1
+        is_being_created = not image.topics and image.feature_level < PREVIOUS_LEVEL
         check_hold(
             hold, image.feature_level, may_rise=is_being_created or self.broker_id not in image.brokers
         )
@@ -202,7 +191,7 @@ class Membership:
             last = image.brokers.get(self.broker_id)
             if last is None or last.incarnation == self.incarnation:
                 return True
-            return last.state is BrokerState.FENCED or image.feature_level < REPLICATION_LEVEL
+            return last.state is BrokerState.FENCED
 
         try:
             async with asyncio.timeout(REGISTER_SECONDS_MAX):
@@ -211,11 +200,10 @@ class Membership:
             return  # the registration will be refused, with a reason that is logged
 
     def _has_joined(self, image: MetadataImage) -> bool:
-        """Whether this start is unfenced. A broker that is alone also waits for REPLICATION_LEVEL."""
+        """Whether this start is unfenced, in a cluster that has reached the level at which brokers serve."""
         broker = self._registration_in(image)
-        if broker is None or broker.state is BrokerState.FENCED:
-            return False
-        return not self.is_alone or image.feature_level >= REPLICATION_LEVEL
+        is_unfenced = broker is not None and broker.state is not BrokerState.FENCED
+        return is_unfenced and image.feature_level >= PREVIOUS_LEVEL
 
     def _unshared_partitions_have_leaders(self, image: MetadataImage) -> bool:
         """Whether all partitions that only this broker can lead have a leader."""
@@ -237,8 +225,6 @@ class Membership:
         """
         broker = self.registered()
         if self.is_alone or broker is None:
-            return True
-        if self.metadata.image.feature_level < REPLICATION_LEVEL:
             return True
         # This function owns the two tasks: both have ended when it returns.
         leaving = asyncio.Task(self._leave(broker, seconds), name="leaving")

@@ -14,7 +14,6 @@ import logging
 from typing import Final
 
 from millpond.wire.errors import MillpondError
-from millpond.wire.feature_levels import LEAVING_LEVEL
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import ForgetBroker
 from millpond_broker.metadata.proposer import Metadata
@@ -38,7 +37,7 @@ def has_new_disk(image: MetadataImage, peer: Peer) -> bool:
     already replaced that directory and has yet to regain its vote.
     """
     broker = image.brokers.get(peer.broker_id)
-    if broker is None or image.feature_level < LEAVING_LEVEL:
+    if broker is None:
         return False
     return broker.regains_vote or broker.directory_id != peer.directory_id
 

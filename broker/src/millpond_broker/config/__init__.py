@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.credentials import is_principal_name
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.feature_levels import FEATURE_LEVEL, REPLICATION_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond.wire.text_files import NotText, text_of
 from millpond_broker.config.address import Address, listen_required, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
@@ -368,8 +368,8 @@ def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, 
 def _parse_hold(text: str) -> int | None:
     if not text:
         return None
-    if text not in map(str, range(REPLICATION_LEVEL, FEATURE_LEVEL + 1)):
-        reason = f"must be the cluster's feature level, such as {FEATURE_LEVEL - 1}, not {_quote_value(text)}"
+    if text not in map(str, range(PREVIOUS_LEVEL, FEATURE_LEVEL + 1)):
+        reason = f"must be the cluster's feature level, such as {PREVIOUS_LEVEL}, not {_quote_value(text)}"
         raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
     return int(text)
 

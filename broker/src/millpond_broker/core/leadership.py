@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from millpond.wire.feature_levels import LEADERSHIP_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 
 
@@ -26,13 +25,7 @@ class Leadership(NamedTuple):
 
 
 def leadership_of(image: MetadataImage, topic_id: bytes, number: int, leader_epoch: int) -> Leadership:
-    """Describe the leadership of a coordinator's partition, as its leader in `leader_epoch` sees it.
-
-    All epochs are 0 below LEADERSHIP_LEVEL: an older broker may lead next, and could not load events with
-    epochs in them.
-    """
-    if image.feature_level < LEADERSHIP_LEVEL:
-        return Leadership()
+    """Describe the leadership of a coordinator's partition, as its leader in `leader_epoch` sees it."""
     partition = image.topics[topic_id].partitions[number]
     # The metadata may already describe the next leader, whose losses are not this leader's.
     return Leadership(

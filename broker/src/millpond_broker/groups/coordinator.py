@@ -23,7 +23,6 @@ from millpond.wire.errors import (
     RecordTooLarge,
     UnknownGroup,
 )
-from millpond.wire.feature_levels import GROUP_BEGINNINGS_LEVEL, PATTERNS_LEVEL
 from millpond_broker.coordinators.host import Caller, MachineHost, Reply
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.coordinators.transaction_inquiry import Ask
@@ -150,10 +149,8 @@ class GroupCoordinator:
         self._has_lease = has_lease
         self._topics = topics
         self._retention_ms = retention_ms
-        self._feature_level = feature_level
         self._known_topics: object = None
         """The object `Topics.by_name` as of the last tick. Another object means that topics have changed."""
-        self._known_level = 0
         """The feature level as of the last tick. A higher level lets a rebalance store more (rule G10)."""
         self._sessions: Sessions | None = None
         self._streams: dict[tuple[str, str], MemberStream] = {}
@@ -336,10 +333,8 @@ class GroupCoordinator:
         groups = self._machine.state.groups
         if any(group.depends_on_topics for group in groups.values()):
             by_name = self._topics().by_name
-            level = self._feature_level()
-            if by_name is not self._known_topics or level != self._known_level:
+            if by_name is not self._known_topics:
                 self._known_topics = by_name
-                self._known_level = level
                 self._due.update(name for name, group in groups.items() if group.depends_on_topics)
         if self._due or self._machine.unbalanced():
             self._may_need_rebalance.set()
@@ -369,14 +364,7 @@ class GroupCoordinator:
             due = self._due.union(self._machine.unbalanced())
             self._due.clear()  # cleared in place: replies may add a group to this set later
             for group in sorted(due):
-                level = self._feature_level()
-                request = Rebalance(
-                    group,
-                    self._topics(),
-                    counts_partitions=level >= GROUP_BEGINNINGS_LEVEL,
-                    remembers_patterns=level >= PATTERNS_LEVEL,
-                    withholds=not self._role().is_primary,
-                )
+                request = Rebalance(group, self._topics(), withholds=not self._role().is_primary)
                 try:
                     self.host.serve([CoordinatorCall(_RebalanceRetrier(self._due, group), request)])
                     self.reassignments.update(group)

@@ -18,7 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from millpond.wire.companions import PRIORITIES, companion, companion_id
-from millpond.wire.feature_levels import LAG_LEVEL
 from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.backoff import Backoff
@@ -303,8 +302,7 @@ class LagMonitor:
     ) -> Sequence[Lag | None]:
         """Return the lags that another broker reports; none if it cannot be asked or does not respond."""
         now = self._clock.monotonic()
-        is_supported = self._metadata.image.feature_level >= LAG_LEVEL  # an older broker would end the stream
-        if self._streams is None or not is_supported:
+        if self._streams is None:
             return ()
         if self._silent_until.get(leader, now) > now:
             return ()

@@ -15,9 +15,8 @@ from millpond._jobs.host import AGAIN_MS, JobOwner
 from millpond._jobs.owner.change import Partition as Records
 from millpond._jobs.owner.change import Write
 from millpond._jobs.owner.commands import Answer, Command, Finish, decode_answer
-from millpond._jobs.sizes import VALUE_BYTES_MAX, value_bytes_max_in
+from millpond._jobs.sizes import value_bytes_max_in
 from millpond.wire.errors import BrokerNotReady, Outcome, TooManyKeys
-from millpond.wire.feature_levels import CATALOG_LEVEL, LARGE_VALUES_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.jobs.lanes import Lanes, name_of_id
@@ -38,7 +37,6 @@ class PartitionJobs:
         lanes: Lanes,
         clock: Clock,
         *,
-        feature_level: Callable[[], int],
         new_id: Callable[[], bytes],
         ask: Callable[[Request], Awaitable[bytes]],
         pace: ReadingPace,
@@ -59,12 +57,10 @@ class PartitionJobs:
         self._rules = rules
         self._new_id = new_id
         self._ask = ask
-        self._feature_level = feature_level
         self._records = JobRecords(
             keys.index,
             keys.read_log,
             home=name_of_id(keys.partition.topic_id),
-            packs_histories=lambda: feature_level() >= CATALOG_LEVEL,
             value_bytes_max=self._value_bytes_max,
             log_start=lambda: keys.partition.leading()[0].log_start,
             is_cached=keys.partition.is_cached,
@@ -93,8 +89,6 @@ class PartitionJobs:
         return self._partition_of(key) == self._partition.name.partition
 
     def _value_bytes_max(self) -> int:
-        if self._feature_level() < LARGE_VALUES_LEVEL:  # the next leader might drop a job's large arguments
-            return VALUE_BYTES_MAX
         return value_bytes_max_in(self._partition.options.record_bytes_max)
 
     def _no_room(self, share: float) -> TooManyKeys | None:

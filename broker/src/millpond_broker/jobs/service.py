@@ -1,6 +1,6 @@
 """Starts and ends the owners of jobs with this broker's leaderships, and answers other brokers' owners.
 
-A partition has an owner only while this broker leads it, and from feature level JOBS_LEVEL on. `features`
+A partition has an owner only while this broker leads it. `features`
 makes the one `JobOwners`, and `rpc.keys` finds an owner for the commands of clients.
 """
 
@@ -18,7 +18,6 @@ from millpond._jobs.owner.commands import Counted, CountJobs, Sighting, decode_a
 from millpond._jobs.selection import Selection
 from millpond.wire.companions import DEAD, DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
-from millpond.wire.feature_levels import JOBS_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
@@ -121,9 +120,8 @@ class JobOwners:
                     self._new[keys] = None
                     await self._stop(keys)
                 self._new = {keys: None for keys in self._new if not keys.has_ended}
-                if self._metadata.image.feature_level >= JOBS_LEVEL:
-                    for keys in list(self._new):
-                        self._start(keys)
+                for keys in list(self._new):
+                    self._start(keys)
                 for keys in [keys for keys in self._led if keys.has_ended]:
                     await self._stop(keys)
                 if self._led or self._new:
@@ -155,7 +153,6 @@ class JobOwners:
             rules,
             lanes,
             self._clock,
-            feature_level=lambda: self._metadata.image.feature_level,
             new_id=self._new_id,
             ask=self._ask,
             pace=self._pace,
@@ -186,8 +183,6 @@ class JobOwners:
         """
         keys = self._keys.find(topic_id, number)
         if keys not in self._led:
-            if self._metadata.image.feature_level < JOBS_LEVEL:
-                raise BrokerNotReady(reason="jobs get owners once all brokers have been upgraded")
             if not self._is_running:
                 raise BrokerNotReady(reason="this broker is starting or stopping")
             self._start(keys)

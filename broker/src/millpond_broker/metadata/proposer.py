@@ -21,7 +21,6 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, OperationTimeout
-from millpond.wire.feature_levels import ROLES_LEVEL
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage, may_have_forgotten
 from millpond_broker.core.metadata.commands import Command, Envelope
@@ -220,9 +219,7 @@ class Metadata:
         self._next_sequence += 1
         self._in_flight[sequence] = None
         epoch = self.image.controller_epoch if epoch is None else epoch
-        # Below that level there is no role to be fenced by, and older voters could not decode the field.
-        role_since = acting_since() if self.image.feature_level >= ROLES_LEVEL else None
-        return Envelope(self._proposer, sequence, epoch, command, role_since)
+        return Envelope(self._proposer, sequence, epoch, command, acting_since())
 
     def _is_window_full(self) -> bool:
         """Whether one more proposal could push the oldest one in progress out of the remembered results."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import NotADataDirectory, StorageFull, UnsupportedFormat
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.core.metadata.apply import EMPTY, CommandResult, MetadataImage, apply
 from millpond_broker.core.metadata.commands import (
     AddVoter,
@@ -306,7 +307,7 @@ def _format_new_cluster(files: Files, directory: Path, voter: Voter, cluster_id:
     if files.exists(partitions) and files.list(partitions):
         reason = "it contains partitions, but its metadata are missing"
         raise NotADataDirectory(path=str(directory), reason=reason)
-    command = InitCluster(cluster_id, (voter,))
+    command = InitCluster(cluster_id, (voter,), PREVIOUS_LEVEL)
     first = encode(Envelope(proposer=cluster_id, sequence=1, controller_epoch=0, command=command))
     format_directory(files, directory, first, term=1, vote=str(voter.broker_id))
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NoReturn, Protocol, runtime_checkable
 
 ROUND_TRIPS_TO_ASK: Final = 7
@@ -27,7 +27,7 @@ class Purpose(enum.Enum):
     CONTROLLER = "controller"
     """Heartbeats and proposals. Like QUESTIONS, but opening it waits only briefly for a direct connection."""
     QUESTIONS = "questions"
-    """Like CONTROL, for frequent requests between brokers. Older brokers treat it as CONTROL."""
+    """Like CONTROL, for frequent requests between brokers."""
     REPLICATION = "replication"
     """Opened by a follower broker to a leader, for all partitions between the two."""
     SUBSCRIPTION = "subscription"
@@ -50,6 +50,8 @@ class Peer:
     """16 random bytes, chosen at each start."""
     cluster_id: bytes
     """Empty as long as a new broker does not know its cluster."""
+    peer_level_min: int = field(default=0, compare=False)
+    """As in `PeerIdentity`."""
 
 
 class StreamClosed(Exception):

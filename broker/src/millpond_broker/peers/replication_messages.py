@@ -8,11 +8,8 @@ partitions. `replication/follower_stream.py` and `replication/leader_stream.py` 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
 
-from millpond.wire.feature_levels import ROWS_LEVEL
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, FetchPosition, Push
 
 
@@ -37,22 +34,6 @@ class FetchPositionMessage:
     report: FetchPosition
 
 
-class Acknowledged(NamedTuple):
-    """A follower's acknowledgement of how far it has replicated one partition."""
-
-    topic_id: bytes
-    partition: int
-    acknowledgement: Acknowledgement
-
-
-class CreditReturned(NamedTuple):
-    """Returns credit for received bytes of a partition (rule 38)."""
-
-    topic_id: bytes
-    partition: int
-    size_bytes: int
-
-
 @dataclass(frozen=True, slots=True)
 class Answered:
     """A leader's answer to a position report, or the end of a session."""
@@ -62,50 +43,29 @@ class Answered:
     answer: Answer
 
 
-class Pushed(NamedTuple):
-    """More of the leader's log. `data` has whole batches in order as they are stored, each with the leader's
-    frame; it is empty if only offsets are sent.
-    """
-
-    topic_id: bytes
-    partition: int
-    push: Push
-    data: bytes
-
-
 @dataclass(slots=True)
 class Pushes:
-    """The pushes of many partitions. Each row has the fields of `Pushed`."""
+    """The pushes of many partitions. Each row has a topic id, a partition, the push, and whole batches as
+    they are stored, each with the leader's frame. It has no batches if only offsets are sent.
+    """
 
     rows: list[tuple[bytes, int, Push, bytes]]
-    single: ClassVar = Pushed
 
 
 @dataclass(slots=True)
 class Acknowledgements:
-    """The acknowledgements of many partitions. Each row has the fields of `Acknowledged`."""
+    """The acknowledgements of many partitions. Each row begins with a topic id and a partition."""
 
     rows: list[tuple[bytes, int, Acknowledgement]]
-    single: ClassVar = Acknowledged
 
 
 @dataclass(slots=True)
 class Credits:
-    """The returned credit of many partitions. Each row has the fields of `CreditReturned`."""
+    """The returned credit of many partitions. Each row has a topic id, a partition and bytes (rule 38)."""
 
     rows: list[tuple[bytes, int, int]]
-    single: ClassVar = CreditReturned
 
 
 Rows = Pushes | Acknowledgements | Credits
-FromFollower = Hello | FetchPositionMessage | Acknowledgements | Acknowledged | Credits | CreditReturned
-FromLeader = Answered | Pushes | Pushed
-
-
-def send_rows(send: Callable[[Any], None], message: Rows, feature_level: int) -> None:
-    """Send the message, or one message for each of its rows while older brokers may be in the cluster."""
-    if feature_level >= ROWS_LEVEL:
-        send(message)
-    else:
-        for row in message.rows:
-            send(message.single._make(row))
+FromFollower = Hello | FetchPositionMessage | Acknowledgements | Credits
+FromLeader = Answered | Pushes

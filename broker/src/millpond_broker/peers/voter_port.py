@@ -8,7 +8,7 @@ once, complete and in order, or it breaks; messages in transit are then lost and
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 
@@ -21,6 +21,8 @@ class PeerIdentity:
     """Identifies the data directory. Under one broker id, no other is accepted."""
     cluster_id: bytes
     """Empty as long as a new voter does not know its cluster."""
+    peer_level_min: int = field(default=0, compare=False)
+    """Only in a broker's own identity: the feature level that its peers must state (rule 74)."""
 
 
 class PeerEvents(Protocol):

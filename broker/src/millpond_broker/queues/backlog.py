@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from millpond.wire.batch import Batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
-from millpond.wire.feature_levels import ABANDONED_LEVEL, QUEUE_SETTINGS_LEVEL
+from millpond.wire.feature_levels import ABANDONED_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond.wire.header import parse_header
 from millpond.wire.ranges import OffsetSet
@@ -187,7 +187,7 @@ class Backlogs:
         image = self._metadata.image
         today = day_of(self._clock.now_ms())
         topic = queue_topic(image, topic_id, group)
-        if topic is None or image.feature_level < QUEUE_SETTINGS_LEVEL:
+        if topic is None:
             return
         settings = topic.queues.get(group)
         if settings is None and not may_register:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading, MillpondError
-from millpond.wire.feature_levels import LOSSES_LEVEL, QUEUE_SETTINGS_LEVEL, QUEUES_LEVEL
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
@@ -62,7 +61,7 @@ class QueueCoordinator:
         """`exists`: whether a topic with that id exists or may exist. `release`: releases the name of a group
         if no topic uses it any more.
         """
-        self._machine = QueueMachine(exists, feature_level)
+        self._machine = QueueMachine(exists)
         self.host: Final = MachineHost(
             partition,
             self._machine,
@@ -145,12 +144,11 @@ class Queues:
         Raises NotLeader if another leader of the queue's partition has taken over. After a retriable error
         the outcome is unknown, and the caller repeats the request.
         """
-        self._check_level()
         leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:  # None: serving it here has the topic created
             return await self._serve(request)
         group = messages.group_of(request)
-        encoded = self._encode(request)
+        encoded = messages.encode_request(request)
         return await whole_reply(lambda data: self._others.ask(leader, Coordinate(group, data)), encoded)
 
     async def read_part(self, request: ReadProgress, rest: bytes) -> bytes:
@@ -159,22 +157,11 @@ class Queues:
         `rest` is empty for the first part. For a later part, it is the line with which the previous part
         began.
         """
-        self._check_level()
         leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:
             return await self._serve_encoded(rest or messages.encode_request(request))
         group, _, _ = request.key
-        return await self._others.ask(leader, Coordinate(group, rest or self._encode(request)))
-
-    def _encode(self, request: messages.Request) -> bytes:
-        """Encode a request for another broker, which may have an earlier version."""
-        if self._metadata.image.feature_level < LOSSES_LEVEL:
-            request = messages.before_losses_level(request)
-        return messages.encode_request(request)
-
-    def _check_level(self) -> None:
-        if self._metadata.image.feature_level < QUEUES_LEVEL:
-            raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
+        return await self._others.ask(leader, Coordinate(group, rest or messages.encode_request(request)))
 
     async def _serve_encoded(self, request: bytes) -> bytes:
         """Serve an encoded request here, and return the next part of its encoded reply."""
@@ -186,8 +173,7 @@ class Queues:
         """Release the name of a group if no topic uses it any more. Raises as `ask`."""
         image = self._metadata.image
         is_used = any(group in topic.queues for topic in image.topics.values())
-        may_be_claimed = image.feature_level >= QUEUE_SETTINGS_LEVEL and GROUPS.topic_id in image.topics
-        if may_be_claimed and not is_used:
+        if GROUPS.topic_id in image.topics and not is_used:
             await self.ask(ReleaseName(group))
 
     async def _serve(self, request: messages.Request) -> messages.Answer:

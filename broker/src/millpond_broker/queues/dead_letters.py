@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 from millpond.wire.batch import decode_batch
@@ -29,7 +30,6 @@ from millpond_broker.coordinators.internal_producer import PRODUCE_SECONDS_MAX, 
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.admin_requests import new_topic
-from millpond_broker.core.cluster.companions import owned_by
 from millpond_broker.core.queues.dead_letter_format import Message, encode_dead_letters
 from millpond_broker.core.queues.dead_letter_retention import initial_retention
 from millpond_broker.core.queues.pending_dead_letters import TOGETHER_MAX, Letter, Letters
@@ -125,7 +125,7 @@ class DeadLetters:
                 config=initial_retention(image, source.topic_id),
             )
             try:
-                await self._metadata.propose(owned_by(image, command, source.topic_id))
+                await self._metadata.propose(replace(command, owner_id=source.topic_id))
             except TopicExists:  # another broker was faster
                 async with asyncio.timeout(PRODUCE_SECONDS_MAX):
                     await self._metadata.wait(lambda image: name in image.topic_ids)
@@ -180,16 +180,12 @@ class DeadLetterWriter:
         letters: DeadLetters,
         *,
         wake_dispatcher: Callable[[], None],
-        may_join: Callable[[], bool],
     ) -> None:
-        """`wake_dispatcher`: called when there is something to store. `may_join`: returns whether several
-        dead letters may share a batch.
-        """
+        """`wake_dispatcher`: called when there is something to store."""
         self._partition = partition
         self._group = group
         self._letters = letters
         self._wake_dispatcher = wake_dispatcher
-        self._may_join = may_join
         self._has_letters = asyncio.Event()
 
     def wake(self) -> None:
@@ -229,11 +225,8 @@ class DeadLetterWriter:
         if producer is None or not await self._is_accepted(batch, producer):
             pending.set_producer_id(await self._letters.new_producer_id())
             return
-        next_batch_size = 0
-        if self._may_join():
-            following = pending.after(batch, TOGETHER_MAX)
-            next_batch_size = self._letters.count_fitting_in_batch(self._partition, following)
-        pending.produced(batch, next_batch_size)
+        following = pending.after(batch, TOGETHER_MAX)
+        pending.produced(batch, self._letters.count_fitting_in_batch(self._partition, following))
 
     async def _is_accepted(self, batch: Sequence[Letter], producer: LetterProducer) -> bool:
         """Produce a batch. Return False if the topic lacks earlier batches of this producer, so that the

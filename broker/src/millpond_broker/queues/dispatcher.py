@@ -23,7 +23,6 @@ from typing import Final, NamedTuple, TypeVar
 
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, OffsetOutOfRange, Outcome
-from millpond.wire.feature_levels import DEFERRED_LEVEL, HOLDERS_LEVEL, LETTERS_LEVEL, SINGLE_MESSAGES_LEVEL
 from millpond.wire.ranges import Range
 from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.core.backoff import Backoff
@@ -108,7 +107,6 @@ class Dispatcher:
         *,
         has_lease: Callable[[], bool],
         settings: Callable[[], QueueSettings],
-        level: Callable[[], int],
         bucket: Callable[[float, float], tuple[SharedBucket, float]],
         count: Callable[[], int],
         handover: Handover | None,
@@ -141,7 +139,6 @@ class Dispatcher:
         self._clock = clock
         self._has_lease = has_lease
         self._settings = settings
-        self._level = level
         self._count = count
         self._has_letters = has_letters
 
@@ -175,9 +172,7 @@ class Dispatcher:
         self._key_reader = KeyReader(partition, self.wake, self.note_lost)
         self._filter_reader = FilterReader(partition, self.wake, filter_turns)
         self._keys: Final = MessageKeys(partition)
-        self._letter_writer = DeadLetterWriter(
-            partition, group, letters, wake_dispatcher=self.wake, may_join=lambda: level() >= LETTERS_LEVEL
-        )
+        self._letter_writer = DeadLetterWriter(partition, group, letters, wake_dispatcher=self.wake)
         self._step_writer = StepWriter(
             self.key,
             partition,
@@ -185,7 +180,6 @@ class Dispatcher:
             clock,
             weight=self._weight,
             counters=counters,
-            level=level,
             is_leading=lambda: self._is_leading,
             on_stored=self.wake,
             on_deaths=partial(died, partition, group),
@@ -435,9 +429,7 @@ class Dispatcher:
         If they can be parked, they are refunded to the queue's rate, since they have not run. Otherwise they
         are released with a delay.
         """
-        has_rate = settlement.limit is not None and bool(settlement.limit.rate)
-        needed_level = DEFERRED_LEVEL if has_rate else SINGLE_MESSAGES_LEVEL
-        if table.is_in_order or self._level() < needed_level:
+        if table.is_in_order:
             return settlement._replace(limit=None, delay_s=UNPARKED_SECONDS)
         if self._bucket is not None:
             self._bucket.refund(settlement.records.end - settlement.records.start)
@@ -547,8 +539,7 @@ class Dispatcher:
             gaps=lambda: gaps_of(self.partition),
         )
         table.follow(self._settings())
-        if self._level() >= DEFERRED_LEVEL:
-            table.allow_deferring()
+        table.allow_deferring()
         return table
 
     async def _deliver(self) -> None:
@@ -581,7 +572,7 @@ class Dispatcher:
                 table.changes.add_expired(self.counters.expired_to_store)
                 self.counters.expired_to_store = 0
                 self._tick(table, now)
-                table.plan_holders(may_store=self._level() >= HOLDERS_LEVEL)
+                table.plan_holders()
                 if self._has_work(table):
                     idle_since = now
                 elif now - idle_since >= IDLE_SECONDS and not _is_costly_to_load(table):
@@ -605,8 +596,6 @@ class Dispatcher:
         """Tick the table, tell workers what it has taken from them, and pass it the verdicts and keys
         it wants.
         """
-        if self._level() >= DEFERRED_LEVEL:
-            table.allow_deferring()
         partitions = self._count()
         now_ms = self._clock.now_ms()
         table.tick(now, now_ms, partitions)

@@ -14,7 +14,6 @@ from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady
-from millpond.wire.feature_levels import DEFERRED_LEVEL
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Key, Loaded, ReadProgress
 from millpond_broker.core.queues.settings import QueueSettings
@@ -65,7 +64,6 @@ class Dispatchers:
         clock: Clock,
         *,
         settings: Callable[[bytes, str], QueueSettings],
-        level: Callable[[], int],
         rates: Rates,
         count: Callable[[bytes], int],
         has_letters: Callable[[bytes], bool],
@@ -83,7 +81,6 @@ class Dispatchers:
         self._letters = letters
         self._clock = clock
         self._settings = settings
-        self._level = level
         self._rates = rates
         self._count = count
         self._has_letters = has_letters
@@ -149,7 +146,6 @@ class Dispatchers:
             has_lease=self._partitions.has_lease,
             settings=lambda: self._settings(topic_id, group),
             count=lambda: self._count(topic_id),
-            level=self._level,
             died=self._died,
             filter_turns=self._filter_turns,
             handover=self._handovers.get(leader, {}).get(group),
@@ -240,8 +236,7 @@ class Dispatchers:
         """Build a table from the coordinator's state, with the help of a dispatcher that has none."""
         partition = dispatcher.partition
         may_start = partition.options.read_only is None
-        only_if_small = may_start and self._level() >= DEFERRED_LEVEL
-        loaded = await self._ask(ReadProgress(dispatcher.key, only_if_small, partition.history()))
+        loaded = await self._ask(ReadProgress(dispatcher.key, may_start, partition.history()))
         if loaded is None:  # the state is too large to fetch for each reader, so a dispatcher keeps it
             return await self._wait_for_table(self.of(group, topic_id, number))
         assert isinstance(loaded, Loaded), "it was a request to read"

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.feature_levels import HOLDERS_LEVEL, KEY_SEARCH_LEVEL
+from millpond.wire.feature_levels import KEY_SEARCH_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
@@ -93,7 +93,7 @@ class Growth:
         """
         image = self._metadata.image
         topic = image.topics.get(image.topic_ids.get(name, b""))
-        if topic is None or image.feature_level < HOLDERS_LEVEL:
+        if topic is None:
             return
         # The topic's priority topics grow with it, but dead-letter topics keep their partitions (rule Q8).
         priority_topics = [

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError
-from millpond.wire.feature_levels import SHARES_LEVEL
 from millpond.wire.turns import STARVATION_SECONDS
 from millpond_broker.core.cluster.companions import companions_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
@@ -140,7 +139,7 @@ class Rates:
         is_uneven = led_here < partitions and any(ids != leaders["normal"] for ids in leaders.values())
         return _Layout(
             share=max(1, led_here) / partitions,
-            is_uneven=is_uneven and image.feature_level >= SHARES_LEVEL,
+            is_uneven=is_uneven,
             topics=len(led),
             led=led,
         )

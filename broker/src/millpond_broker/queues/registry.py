@@ -20,7 +20,6 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import LETTERS_LEVEL, QUEUE_SETTINGS_LEVEL
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
@@ -139,11 +138,9 @@ class QueueRegistry:
         return "seen", str(day_of(self._clock.now_ms()))
 
     def _is_registered(self, group: str, topic_id: str) -> bool:
-        """Whether the group is registered. Always True while older brokers run, which have no registry."""
+        """Whether the group is registered."""
         image = self._metadata.image
         topic = queue_topic(image, bytes.fromhex(topic_id), group)
-        if image.feature_level < QUEUE_SETTINGS_LEVEL:
-            return True
         return topic is not None and group in topic.queues
 
     # --- for administrators ---------------------------------------------------------------------------
@@ -219,7 +216,6 @@ class QueueRegistry:
         An empty `put` removes the defaults. Returns the version of the metadata that has the change. Raises
         InvalidConfig.
         """
-        self._check_feature_level()
         self._validate_settings(DEFAULTS, put)
         await self._metadata.propose(SetQueueDefaults(pattern, tuple(sorted(put.items()))))
         return self._metadata.image.version
@@ -239,17 +235,12 @@ class QueueRegistry:
             raise BrokerNotReady(reason=f"the coordinator of the group is not available: {error}") from None
 
     def _find_topic(self, name: str) -> TopicImage:
-        self._check_feature_level()
         image = self._metadata.image
         topic_id = topic_id_of(image, name)
         if topic_id is None:
             raise UnknownTopic(topic=name)
         check_not_internal(topic_id)
         return image.topics[topic_id]
-
-    def _check_feature_level(self) -> None:
-        if self._metadata.image.feature_level < QUEUE_SETTINGS_LEVEL:
-            raise BrokerNotReady(reason="queues have settings once all brokers have been upgraded")
 
     def _validate_settings(
         self, settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str] = ()
@@ -266,8 +257,6 @@ class QueueRegistry:
                 raise InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
         if WEBHOOK_KEYS.isdisjoint((*put, *unset)):
             return
-        if self._metadata.image.feature_level < LETTERS_LEVEL:
-            raise BrokerNotReady(reason="queues have webhooks once all brokers have been upgraded")
         settings = changed(settings, tuple(put.items()), unset)
         if not settings.webhook:
             return

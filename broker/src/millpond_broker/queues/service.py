@@ -19,13 +19,7 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnsupportedFormat
-from millpond.wire.feature_levels import (
-    DEFERRED_LEVEL,
-    RECEIPTS_LEVEL,
-    SINGLE_MESSAGES_LEVEL,
-    TRANSACTIONS_LEVEL,
-)
+from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.transaction_inquiry import Ask
@@ -158,7 +152,6 @@ class WorkQueues:
             letters,
             clock,
             settings=lambda topic_id, group: effective_settings_of(metadata.image, topic_id, group),
-            level=lambda: metadata.image.feature_level,
             rates=self._rates,
             count=self._count_partitions,
             has_letters=lambda topic_id: not is_dead_letter_topic(metadata.image, topic_id),
@@ -213,7 +206,6 @@ class WorkQueues:
 
     async def describe(self, queue: Queue, end: int | None = None) -> Description:
         """Return a group's progress in a partition that this broker leads."""
-        self._check_feature_level()
         table = await self._dispatchers.view(*queue, end or 0)
         count_hidden = hidden_offset_counter(self._partitions.find(queue.topic_id, queue.number))
         return await self._dispatchers.with_keys(
@@ -244,7 +236,6 @@ class WorkQueues:
         Raises BrokerNotReady if the page would be short only because the filter is behind, or while a new
         leader does not know what its predecessor has committed (rule 7).
         """
-        self._check_feature_level()
         partition = self._partitions.find(queue.topic_id, queue.number)
         _, leader = partition.leading()
         log_end = partition.stable_end
@@ -274,12 +265,10 @@ class WorkQueues:
 
     async def find(self, queue: Queue, key: bytes) -> Found | None:
         """Return the newest message with this key, and its state; None if the partition has none."""
-        self._check_single_messages_level()
         return await self._single.find(queue.group, self._partitions.find(queue.topic_id, queue.number), key)
 
     async def cancel(self, queue: Queue, offset: int, wait_s: float, leader_epoch: int | None) -> Cancelled:
         """Cancel a message, and wait up to `wait_s` for its holder to stop. Durable when this returns."""
-        self._check_single_messages_level()
         partition = self._partitions.find(queue.topic_id, queue.number)
         return await self._single.cancel(queue.group, partition, offset, wait_s, leader_epoch)
 
@@ -287,7 +276,6 @@ class WorkQueues:
         self, queue: Queue, offsets: Sequence[int], keys: Sequence[bytes]
     ) -> dict[int, bool]:
         """Cancel the messages that nobody holds, durably. Return for each of those whether it never ran."""
-        self._check_single_messages_level()
         if len(keys) != len(offsets):
             raise InvalidRequest(reason=f"{len(offsets)} offsets need as many keys, not {len(keys)}")
         if len(offsets) > RANGES_MAX:
@@ -299,10 +287,6 @@ class WorkQueues:
         """Whether a topic's dead-letter topic exists."""
         image = self._metadata.image
         return topic_id in image.topics and image.topics[topic_id].name + DEAD_LETTERS in image.topic_ids
-
-    def _check_single_messages_level(self) -> None:
-        if self._metadata.image.feature_level < SINGLE_MESSAGES_LEVEL:
-            raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
 
     async def change(
         self,
@@ -318,7 +302,6 @@ class WorkQueues:
         `spares_redriven`: do not settle dead letters that are being redriven. `leader_epoch`: the epoch in
         which the caller has seen the messages. Messages that the log has lost since are skipped.
         """
-        self._check_feature_level()
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
         dispatcher = self._dispatchers.of(*queue)
@@ -340,8 +323,6 @@ class WorkQueues:
 
     async def retry_now(self, queue: Queue, offsets: Sequence[int]) -> int:
         """End the retry delays of failed messages, and return how many. Durable when this returns."""
-        if self._metadata.image.feature_level < DEFERRED_LEVEL:
-            raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
         if len(offsets) > RETRIED_MAX:
             raise InvalidRequest(reason=f"{len(offsets)} offsets in one request exceed {RETRIED_MAX}")
         total = 0
@@ -359,10 +340,6 @@ class WorkQueues:
         if topic is not None and group not in topic.queues:
             await self._metadata.propose(SetQueue(topic_id, group))
 
-    def _check_feature_level(self) -> None:
-        if self._metadata.image.feature_level < RECEIPTS_LEVEL:
-            raise BrokerNotReady(reason="this is available once all brokers have been upgraded")
-
     # --- receipts -------------------------------------------------------------------------------------
 
     async def receive(self, queue: Queue, wanted: Wanted) -> tuple[list[Leased], bool]:
@@ -371,7 +348,6 @@ class WorkQueues:
         A caller that wants messages gets none only if none was ready when it began, or a pause or a limit
         holds them back (rule Q22). Raises BrokerNotReady if that is still not known after PREPARE_SECONDS.
         """
-        self._check_feature_level()
         dispatcher = self._dispatchers.of(*queue)
         dispatcher.check_not_abandoned()
         partition = dispatcher.partition
@@ -482,7 +458,6 @@ class WorkQueues:
 
     async def settle(self, queue: Queue, settlements: Sequence[Settlement]) -> list[Settled]:
         """Apply the outcomes of received messages. They are durable when this returns."""
-        self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
             with_callers = [
                 settlement._replace(caller=(call, settlement.caller)) for settlement in settlements
@@ -493,7 +468,6 @@ class WorkQueues:
 
     async def begin(self, queue: Queue, offset: int) -> None:
         """Make a group that is new to the partition begin at this offset. Durable when this returns."""
-        self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
             table = await call.wait_for_table()
             bounds = self._partitions.find(queue.topic_id, queue.number).stable_bounds()
@@ -505,7 +479,6 @@ class WorkQueues:
         self, queue: Queue, held: Sequence[tuple[int, Range]], lease_s: float
     ) -> Sequence[Range]:
         """Extend the leases of received messages. Return the ranges that the caller no longer held."""
-        self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
             table = await call.wait_for_table()
             now = self._clock.monotonic()
@@ -519,8 +492,6 @@ class WorkQueues:
         self, queue: Queue, transaction: Transaction, held: Sequence[tuple[int, Range]]
     ) -> Sequence[Range]:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
-        if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
-            raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return await self._joined.join(self._dispatchers.of(*queue), transaction, held)
 
     async def end_transaction(self, marker: Marker) -> None:

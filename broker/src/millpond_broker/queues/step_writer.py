@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
-from millpond.wire.feature_levels import RECEIPTS_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.holders import HoldersChange
@@ -59,7 +58,6 @@ class StepWriter:
         *,
         weight: int,
         counters: QueueCounters,
-        level: Callable[[], int],
         is_leading: Callable[[], bool],
         on_stored: Callable[[], None],
         on_deaths: Callable[[Sequence[Death]], None],
@@ -80,7 +78,6 @@ class StepWriter:
         self._clock = clock
         self._weight = weight
         self._counters = counters
-        self._level = level
         self._is_leading = is_leading
         self._on_stored = on_stored
         self._on_deaths = on_deaths
@@ -126,8 +123,6 @@ class StepWriter:
             change = table.next_change()
             if change is None:
                 continue
-            if self._level() < RECEIPTS_LEVEL:
-                change = change._replace(expired=0, dead=())  # older brokers have no field for them
             if await self._store_step(change, table.next_holders_change()):
                 self._apply_stored(table, change)
 

@@ -16,7 +16,6 @@ from contextlib import suppress
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader
-from millpond.wire.feature_levels import KEYS_LEVEL
 from millpond_broker.core.metadata.commands import Barrier
 from millpond_broker.core.replication.isr import IsrTracker
 from millpond_broker.metadata.proposer import Proposing
@@ -106,11 +105,8 @@ class Confirmations:
         return errors
 
     def _can_confirm(self, isr_tracker: IsrTracker) -> bool:
-        """Whether a leadership confirmation can complete. Followers respond only from feature level 10."""
-        is_alone = len(isr_tracker.maximal) == 1
-        will_be_answered = self._metadata.image.feature_level >= KEYS_LEVEL or is_alone
-        may_commit = isr_tracker.has_enough and not isr_tracker.committed.has_elr
-        return will_be_answered and may_commit
+        """Whether a leadership confirmation can complete."""
+        return isr_tracker.has_enough and not isr_tracker.committed.has_elr
 
     def _refusal(
         self, partition: Partition, call: _Confirmation, *, is_image_current: bool

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
-from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
 from millpond_broker.core.metadata.balancing import running_copies, throttle_of_move
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.topics import EPOCH_MAX
@@ -142,8 +141,7 @@ class MetadataView:
             broker = self.image.brokers.get(member)
             if broker is None or member == self.broker_id:
                 continue
-            # A broker of an older version would end the stream on which it is asked.
-            if broker.feature_level >= REPLICA_FETCH_LEVEL and not broker.is_lost:
+            if not broker.is_lost:
                 sources.append(member)
         return sorted(sources, key=lambda member: member not in state.isr)
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from millpond.wire.companions import TO_BE_REPLACED
-from millpond.wire.feature_levels import COMPARISON_LEVEL, TRANSACTIONS_LEVEL
 from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.cluster.internal_topics import is_internal, shown_name
 from millpond_broker.core.keys.admission import KeyRules
@@ -37,8 +36,6 @@ class PartitionOptions:
     """The topic's hard limit for each replica that is not in sync (rule 79)."""
     is_restoring: bool = False
     """The topic is being restored: only the restore writes to the partition, and nobody reads it."""
-    has_transactions: bool = True
-    """Whether the cluster's feature level allows transactional batches."""
     keys: KeyRules | None = None
     """None unless the topic has a key index."""
     is_to_be_deleted: bool = False
@@ -48,7 +45,7 @@ class PartitionOptions:
 
     @classmethod
     def of(
-        cls, config: TopicConfig, limits: AdmissionLimits, feature_level: int, keys: KeyRules | None = None
+        cls, config: TopicConfig, limits: AdmissionLimits, keys: KeyRules | None = None
     ) -> PartitionOptions:
         """Return the options for the partitions of a topic with this configuration."""
         return cls(
@@ -60,7 +57,6 @@ class PartitionOptions:
             catch_up_rate=None if decode_throttle(config.catch_up_rate) else config.catch_up_rate,
             is_restoring=config.restoring > 0,
             is_to_be_deleted=config.restoring == TO_BE_REPLACED,
-            has_transactions=feature_level >= TRANSACTIONS_LEVEL,
             keys=keys,
         )
 
@@ -97,7 +93,6 @@ class TopicSettings(NamedTuple):
         cls,
         topic: TopicImage,
         limits: AdmissionLimits,
-        feature_level: int,
         reserve_bytes: int,
         role: ClusterRole = PRIMARY,
     ) -> TopicSettings:
@@ -105,13 +100,13 @@ class TopicSettings(NamedTuple):
         segment (rule 73).
         """
         keys = KeyRules.of(topic.config, len(topic.partitions))
-        options = PartitionOptions.of(topic.config, limits, feature_level, keys)
+        options = PartitionOptions.of(topic.config, limits, keys)
         if role.is_read_only and not is_internal(topic.topic_id):
             options = replace(options, read_only=role)
         log_options = log_options_of(
             topic.config,
             topic.name,
-            postpones_files=feature_level >= COMPARISON_LEVEL,
+            postpones_files=True,
             segment_bytes_max=segment_bytes_max(reserve_bytes),
         )
         return cls(shown_name(topic), options, log_options)

@@ -78,24 +78,21 @@ class ProducerStateFetcher:
     def served(self, partition: Partition, log: Log, answer: Serving) -> None:
         """Take the leader's word on whether there are producers and keys where this replica lacks them."""
         keys = log.producers.keys
-        # From feature level 11 on, which `postpones_files` shows, every leader says so if there are any.
-        # Below it, the leader's silence proves nothing.
-        do_leaders_say = log.options.postpones_files
         if answer.has_keys:
             if keys.lacks_below and not keys.is_owed:
                 keys.is_owed = True
                 keys.begins_ms = self._clock.now_ms()
-        elif do_leaders_say and not keys.is_owed:
+        elif not keys.is_owed:
             keys.lack_nothing()
-        if do_leaders_say and not answer.has_producers:
+        if not answer.has_producers:
             log.producers.lacks_below = 0
         if answer.has_keys or answer.has_producers:
             self.request(partition)
 
     def request(self, partition: Partition) -> None:
-        """Begin to fetch what a replica lacks, unless that is under way or the feature level is below 11."""
+        """Begin to fetch what a replica lacks, unless that is under way."""
         log = partition.log
-        if log is None or not log.options.postpones_files:
+        if log is None:
             return
         if log.producers not in self._tables:
             self._tables.add(log.producers)

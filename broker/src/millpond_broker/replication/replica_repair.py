@@ -15,7 +15,6 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import MillpondError
-from millpond.wire.feature_levels import COMPARISON_LEVEL
 from millpond_broker.core.metadata.image import PartitionImage
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.isr_requests import Requests
@@ -167,8 +166,7 @@ class ReplicaRepair:
         """Record in a log that the controller knows of its loss, so that the next start does not report the
         loss again. `is_copied` says that the lost records will be copied from the leader.
         """
-        postpones_files = self._view.image.feature_level >= COMPARISON_LEVEL
-        log.options = replace(log.options, postpones_files=postpones_files)
+        log.options = replace(log.options, postpones_files=True)
         try:
             log.note_loss_reported(is_copied=is_copied)
         except MillpondError as error:  # the next start reports the loss again, which does no harm

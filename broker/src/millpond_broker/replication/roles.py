@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from millpond.wire.errors import CorruptBatch, NotLeader
-from millpond.wire.feature_levels import COMPARISON_LEVEL
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.metadata.image import PartitionImage, TopicImage
 from millpond_broker.core.metadata.partition_transitions import are_logs_wanted
@@ -257,7 +256,7 @@ class Roles:
 
     def _note_whether_compared(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
         is_wanted = are_logs_wanted(state, topic.min_insync_of(len(state.replicas)))
-        if is_wanted and self._view.image.feature_level >= COMPARISON_LEVEL:
+        if is_wanted:
             self._compared[partition] = ComparedLog(partition, state.partition_epoch)
         else:
             self._compared.pop(partition, None)

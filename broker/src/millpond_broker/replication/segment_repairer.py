@@ -189,7 +189,7 @@ class SegmentRepairer:
     async def _repair(self, partition: Partition, log: Log, consent: _Consent | None) -> OffsetSet:
         """Make one attempt. Return the offsets that it gives up."""
         if consent is None and not self._sources(partition.key):
-            raise Unrepairable("no other replica runs a version that serves batches")
+            raise Unrepairable("no other replica is running")
         await self._cleaner.forget(partition)
         if not self._can_repair_now(partition, log):
             return OffsetSet()

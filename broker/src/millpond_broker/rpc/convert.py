@@ -9,7 +9,6 @@ from typing import Final
 
 from millpond.v1 import errors_pb2, metadata_pb2
 from millpond.wire.errors import MillpondError
-from millpond.wire.feature_levels import CLIENT_ID_LEVEL, DEFINITIONS_LEVEL, EXACT_LEVEL_MAX
 from millpond.wire.origins import EARLIER_NOTE
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata.apply import (
@@ -28,6 +27,9 @@ TEXT_BYTES_MAX: Final = 512
 detail, and in base64), which must stay below the 8 KiB of metadata beyond which gRPC drops the error's
 code."""
 _CUT: Final = "…".encode()
+DEFINITIONS_LEVEL: Final = 24
+"""The level that `millpond apply` and `export` must support in order to lose no setting. They reject a level
+that they do not know, so this is not the cluster's."""
 BOTH_POLICIES: Final = "compact,delete"
 """The value that clients see for `cleanup_policy=both`. Older clients search it for `compact`, which tells
 them that offsets may be missing.
@@ -75,7 +77,6 @@ def cluster_metadata(
     image: MetadataImage, topics: Iterable[TopicImage], batch_bytes_max: int, told_by: int
 ) -> metadata_pb2.ClusterMetadata:
     """Build the metadata message with the given topics. `told_by` is the id of the sending broker."""
-    definitions_level = _definitions_level(image)
     return metadata_pb2.ClusterMetadata(
         cluster_id=image.cluster_id or b"",
         version=image.version,
@@ -86,8 +87,7 @@ def cluster_metadata(
         topics=[topic_message(topic, image.feature_level) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
-        feature_level=definitions_level,
-        exact_feature_level=max(definitions_level, min(image.feature_level, EXACT_LEVEL_MAX)),
+        feature_level=DEFINITIONS_LEVEL,
         current_feature_level=image.feature_level,
     )
 
@@ -142,10 +142,3 @@ def config_texts(config: TopicConfig, level: int) -> dict[str, str]:
     if config.cleanup_policy == "both":
         texts["cleanup_policy"] = BOTH_POLICIES
     return texts
-
-
-def _definitions_level(image: MetadataImage) -> int:
-    """Return the level that `apply` and `export` must support in order to lose none of the settings."""
-    if any(issuer.settings.match_client_id for issuer in image.access.issuers.values()):
-        return CLIENT_ID_LEVEL
-    return min(image.feature_level, DEFINITIONS_LEVEL)

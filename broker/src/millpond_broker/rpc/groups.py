@@ -15,7 +15,6 @@ import grpc
 from millpond._streams.message_writer import Messages
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError, UnknownGroup
-from millpond.wire.feature_levels import MEMBER_HOSTS_LEVEL
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation
@@ -64,9 +63,9 @@ class GroupService:
                     if quota is not None:
                         quota.check_group(request.join.group)
                     join = _join_request(request.join, client_id, address)
-                    if self._broker.metadata().feature_level >= MEMBER_HOSTS_LEVEL:
-                        join = join._replace(host=request.join.host, pid=request.join.pid)
-                    stream.join(request.request_id, join)
+                    stream.join(
+                        request.request_id, join._replace(host=request.join.host, pid=request.join.pid)
+                    )
                 else:
                     _dispatch_request(stream, request)
 

@@ -12,8 +12,7 @@ from itertools import product
 from typing import Final
 
 from millpond.v1 import access_pb2 as pb
-from millpond.wire.errors import InvalidRequest, Unauthenticated, UnsupportedFormat
-from millpond.wire.feature_levels import DEVICES_LEVEL
+from millpond.wire.errors import InvalidRequest, Unauthenticated
 from millpond.wire.mqtt_rights import MESSAGES, SESSIONS, TOPICS
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import Caller, PresentedCredentials, ticket_of
@@ -78,8 +77,6 @@ class LoginChecker:
         if call_gate is not None:
             sessions = Resource(Kind.TOPIC, call_gate.prefix + SESSIONS)
             call_gate.caller.check(Operation.WRITE, sessions, current().method)
-        if self._broker.metadata().feature_level < DEVICES_LEVEL:
-            raise UnsupportedFormat(what="logins can be checked once all brokers have been upgraded")
         if len(request.tickets) > TICKETS_MAX:
             raise InvalidRequest(reason=f"up to {TICKETS_MAX} tickets can be checked at once")
 

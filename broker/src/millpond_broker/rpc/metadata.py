@@ -18,7 +18,6 @@ from millpond._streams.notices import ALIVE, SIGNS_KEY
 from millpond._streams.pieces import Pieces
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond.wire.feature_levels import GREETINGS_LEVEL
 from millpond_broker.access.authorizer import Caller, EncodedImage
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
@@ -245,7 +244,7 @@ class MetadataService:
         prefix = prefix_of_caller()
         pieces = Pieces(0)
         pieces.is_wanted = SIGNS_KEY in dict(context.invocation_metadata() or ())
-        if pieces.is_wanted and self._broker.metadata().feature_level >= GREETINGS_LEVEL:
+        if pieces.is_wanted:
             await context.write(ALIVE)
         sent_at = clock()
         while not contact.is_lost(clock(), is_in_touch=self._broker.is_in_touch()):

@@ -11,8 +11,7 @@ from typing import Any
 import grpc
 
 from millpond.v1 import rights_pb2 as pb
-from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond.wire.feature_levels import ACCESS_LEVEL, DEVICES_LEVEL, VIEW_LEVEL
+from millpond.wire.errors import InvalidRequest
 from millpond_broker.access.authorizer import permission_for_name
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
@@ -45,12 +44,6 @@ class RightsService:
         }
 
     async def _change_rules(self, request: pb.ChangeRulesRequest) -> pb.RightsChanged:
-        is_for_mqtt = any(rule.kind == Kind.MQTT for rule in request.added)
-        if is_for_mqtt and self._broker.metadata().feature_level < DEVICES_LEVEL:
-            raise BrokerNotReady(reason="rules for MQTT are available once all brokers have been upgraded")
-        is_for_viewer = any(rule.operation == Operation.VIEW for rule in request.added)
-        if is_for_viewer and self._broker.metadata().feature_level < VIEW_LEVEL:
-            raise BrokerNotReady(reason="the right to view is available once all brokers have been upgraded")
         return await self._propose_change(
             ChangeRules(_rule_texts(request.added), _rule_texts(request.removed)),
             [rule.subject for rule in request.added],
@@ -116,8 +109,6 @@ class RightsService:
         )
 
     async def _propose_change(self, command: Command, subjects: Iterable[str] = ()) -> pb.RightsChanged:
-        if self._broker.metadata().feature_level < ACCESS_LEVEL:
-            raise BrokerNotReady(reason="rights are available once all brokers have been upgraded")
         warnings = subject_warnings(subjects, self._broker.metadata().access)
         return pb.RightsChanged(version=await self._broker.change(command), warnings=warnings)
 

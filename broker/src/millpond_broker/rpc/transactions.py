@@ -25,7 +25,6 @@ from millpond_broker.core.transactions.machine import PARTITION_MAYBE_LOST
 from millpond_broker.core.transactions.state import Part
 from millpond_broker.rpc.calls import Context, Exchange, bidi, unary
 from millpond_broker.rpc.gate import gate, sees_cluster, sees_topic, topics_admitted
-from millpond_broker.schedules.coordinator import check_can_stage
 from millpond_broker.transactions.coordinator import Transactions
 from millpond_broker.transactions.open_transactions import OpenTransaction
 
@@ -88,7 +87,6 @@ class TransactionService:
         admit = topics_admitted()
         for topic in request.written:
             if topic.topic_id == SCHEDULED.topic_id:  # the rights were checked for each message
-                check_can_stage(self._broker.metadata())
                 continue
             check_not_internal(topic.topic_id)
             if admit is not None:

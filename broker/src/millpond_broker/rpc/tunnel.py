@@ -17,7 +17,6 @@ from typing import Final, TypeAlias
 
 from millpond.v1.metadata_pb2 import TunnelRequest, TunnelResponse
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond.wire.feature_levels import TUNNELS_LEVEL
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import address_key
 from millpond_broker.broker import Broker
@@ -157,8 +156,8 @@ class Tunnels:
             if isinstance(answer, Failed):
                 raise BrokerNotReady(reason=answer.reason)
             return answer.reply.decode()
-        if member.is_lost or member.feature_level < TUNNELS_LEVEL:
-            raise BrokerNotReady(reason=f"broker {member.broker_id} is down, or too old for tunnels")
+        if member.is_lost:
+            raise BrokerNotReady(reason=f"broker {member.broker_id} is down")
         return (await self._others.ask(member.broker_id, notice)).decode()
 
     async def _repeat(self, member: BrokerImage, notice: TunnelNotice) -> None:

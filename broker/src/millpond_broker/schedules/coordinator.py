@@ -25,14 +25,6 @@ from millpond.wire.errors import (
     MillpondError,
     UnknownPartition,
     UnknownTopic,
-    UnsupportedFormat,
-)
-from millpond.wire.feature_levels import (
-    OWN_RIGHTS_LEVEL,
-    SCHEDULES_LEVEL,
-    SINGLE_MESSAGES_LEVEL,
-    STAGED_SCHEDULES_LEVEL,
-    WAITS_LEVEL,
 )
 from millpond.wire.jobs import is_follow_up
 from millpond.wire.schedules import MadeId, made_id, partition_of
@@ -41,14 +33,13 @@ from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import CoordinatorCall
-from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of, instant, target_of
 from millpond_broker.core.schedules.events import CODEC, Cancelling, Opened
 from millpond_broker.core.schedules.machine import Produce, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
 from millpond_broker.core.schedules.requests import (
     NewMessage,
-    check_supported_by_all_brokers,
     validated_message,
 )
 from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS, corrected_run, run_after
@@ -349,8 +340,6 @@ class ScheduleCoordinator:
         if await self.host.find_earlier_attempt(producer, 1) is None:
             entry = self._machine.find_by_id(named.topic_id, named.id)
             owner = self._checked_owner(entry, guard) or named.owner
-            if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
-                owner = ""
             await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id, owner))])
         return ScheduledId(named.id, 0, is_there)
 
@@ -383,10 +372,8 @@ class ScheduleCoordinator:
                 if new.stored_id and partition_of(topic.name, new.stored_id) != self._number:
                     raise InvalidRequest(reason=f"id {new.stored_id!r} does not belong to this partition")
                 message = validated_message(new, topic, now_ms, limits.batch_bytes_max)
-                if self._metadata.image.feature_level >= WAITS_LEVEL:
-                    message = with_start_of_delay(message, new, now_ms)
+                message = with_start_of_delay(message, new, now_ms)
                 stored.append(self._with_owner(message, guard))
-                check_supported_by_all_brokers(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None
         return stored
@@ -395,8 +382,6 @@ class ScheduleCoordinator:
         """Return the message with the owner to store. A message that an administrator replaces keeps its
         owner, whose program declares it again at its next start. Raises Forbidden.
         """
-        if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
-            return message._replace(owner="")
         if guard is None:
             return message
         guard(message)
@@ -668,7 +653,6 @@ class Schedules:
     ) -> list[ScheduledId]:
         """Stage messages in a transaction. Raises as `ScheduleCoordinator.stage` and `Coordinators.at`."""
         _check_message_count(messages)
-        check_can_stage(self._metadata.image)
         return await self._coordinator_at(partition).stage(producer, messages, guard)
 
     async def cancel(
@@ -683,8 +667,6 @@ class Schedules:
 
     async def find(self, partition: int, topic_id: bytes, message_id: str) -> Listed | None:
         """Return a message that waits. Raises as `ScheduleCoordinator.find` and `Coordinators.at`."""
-        if self._metadata.image.feature_level < SINGLE_MESSAGES_LEVEL:
-            raise UnsupportedFormat(what="this is available once all brokers have been upgraded")
         return await self._coordinator_at(partition).find(topic_id, message_id)
 
     async def list(self, topic_id: bytes, limit: int, partitions: Collection[int] = ()) -> list[Listed]:
@@ -761,17 +743,9 @@ class Schedules:
             yield "scheduled_posted_total", labels, self._produced[topic_id]
 
     def _coordinator_at(self, partition: int) -> ScheduleCoordinator:
-        if self._metadata.image.feature_level < SCHEDULES_LEVEL:
-            raise BrokerNotReady(reason="messages can be scheduled once all brokers have been upgraded")
         if partition >= SCHEDULED.partitions:
             raise UnknownPartition(topic=SCHEDULED.name, partition=partition, partitions=SCHEDULED.partitions)
         return self._coordinators.at(partition)
-
-
-def check_can_stage(image: MetadataImage) -> None:
-    """Raise BrokerNotReady while some brokers do not support transactions in `__scheduled`."""
-    if image.feature_level < STAGED_SCHEDULES_LEVEL:
-        raise BrokerNotReady(reason="transactions can schedule messages once all brokers have been upgraded")
 
 
 def _check_message_count(messages: Sequence[NewMessage]) -> None:

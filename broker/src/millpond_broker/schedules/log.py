@@ -22,7 +22,6 @@ from millpond.wire.clocks import is_ahead
 from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
-from millpond.wire.feature_levels import GIVING_UP_LEVEL
 from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.coordinators.holds import Holds
 from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, TimeSlice
@@ -397,7 +396,7 @@ class ScheduledLog(MachineHost):
                 offset = self._restored_to = header.next_offset
                 await turn.over()
         machine.changes.known_from = end
-        if self.is_leading and machine.unaccepted_gaps and self._feature_level() >= GIVING_UP_LEVEL:
+        if self.is_leading and machine.unaccepted_gaps:
             self._store_accepted_loss()
         return self.is_leading
 

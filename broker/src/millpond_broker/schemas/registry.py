@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from millpond.wire.errors import BrokerNotReady, IncompatibleSchema, InvalidSchema, MillpondError
-from millpond.wire.feature_levels import SCHEMAS_LEVEL
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEMAS
@@ -127,8 +126,6 @@ class SchemaRegistry:
         return sum(each.machine.state.size_of(prefix) for each in self._coordinators.serving())
 
     async def _ask_coordinator(self, request: Register | Delete | Configure | Read) -> Any:
-        if self._metadata.image.feature_level < SCHEMAS_LEVEL:
-            raise BrokerNotReady(reason="schemas are available once all brokers have been upgraded")
         return await self._coordinators.at(0).host.ask(request)
 
     async def read(self, find: Callable[[Schemas], T]) -> T:

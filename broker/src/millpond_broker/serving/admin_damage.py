@@ -13,8 +13,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout, UnsupportedFormat
-from millpond.wire.feature_levels import GIVING_UP_LEVEL
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -34,8 +33,6 @@ async def give_up_damaged(
     may have the batches, BrokerNotReady while another replica may still lead, and the errors of
     `ReplicaManager.find`.
     """
-    if image.feature_level < GIVING_UP_LEVEL:
-        raise UnsupportedFormat(what="giving up damaged records needs all brokers to be upgraded")
     await local.reached(image.version)
     partition = local.find(topic_id, number)
     me = local.broker_id

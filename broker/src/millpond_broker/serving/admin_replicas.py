@@ -16,9 +16,7 @@ from millpond.wire.errors import (
     InvalidUpdateVersion,
     MillpondError,
     UnknownTopic,
-    UnsupportedFormat,
 )
-from millpond.wire.feature_levels import BALANCING_LEVEL, LEAVING_LEVEL
 from millpond_broker.core.cluster.admin_requests import (
     new_reassignment,
     preferred_elections,
@@ -26,20 +24,16 @@ from millpond_broker.core.cluster.admin_requests import (
     without_preference,
 )
 from millpond_broker.core.cluster.internal_topics import shown_name, topic_id_of
-from millpond_broker.core.metadata.apply import BrokerImage, MetadataImage, TopicImage
-from millpond_broker.core.metadata.brokers import why_not_raise
+from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     Assignment,
     Barrier,
-    BrokerStart,
     Command,
     ForgetBroker,
-    RaiseFeatureLevel,
     ReassignPartitions,
     SetBalancing,
     SetLeaving,
 )
-from millpond_broker.core.metadata.replicas import members
 from millpond_broker.core.metadata.results import RefusedItem
 from millpond_broker.metadata.proposer import Proposing
 
@@ -154,54 +148,33 @@ class Replicas:
 
     async def set_leaving(self, broker_ids: Sequence[int]) -> int:
         """Mark exactly these brokers as leaving, so that they get no new replicas. Return the metadata
-        version. Raises InvalidRequest; UnsupportedFormat before all brokers were upgraded.
+        version. Raises InvalidRequest.
         """
-        await self._reach_leaving_level()
         await self._metadata.propose(SetLeaving(tuple(broker_ids)))
         return self._metadata.image.version
 
     async def balance(self, change: SetBalancing) -> MetadataImage:
-        """Change the settings of balancing, if any is given, and return the metadata. Raises InvalidConfig;
-        UnsupportedFormat before all brokers were upgraded.
+        """Change the settings of balancing, if any is given, and return the metadata.
+
+        Raises InvalidConfig.
         """
         if change != SetBalancing():
-            if self._metadata.image.feature_level < BALANCING_LEVEL:
-                raise UnsupportedFormat(what="automatic balancing needs all brokers to be upgraded")
             await self._metadata.propose(change)
         return self._metadata.image
 
     async def forget(self, broker_id: int, *, loses_records: bool) -> int:
         """Make the cluster forget a broker's lost data directory (rule 46). Return the metadata version.
-        Raises InvalidRequest; UnsupportedFormat before all brokers were upgraded.
+        Raises InvalidRequest.
         """
         await self._metadata.propose(Barrier())
         image = self._metadata.image
         broker = image.brokers.get(broker_id)
         if broker is None:
             raise InvalidRequest(reason=f"broker {broker_id} is not a member of the cluster")
-        expected = members(image)
-        gone = [
-            other for other_id, other in image.brokers.items() if other_id not in expected and other.is_lost
-        ]
-        if broker in gone:
-            await self._reach_leaving_level(gone)
-        else:
-            await self._reach_leaving_level()
         await self._metadata.propose(
             ForgetBroker(broker_id, broker.directory_id, loses_records=loses_records)
         )
         return self._metadata.image.version
-
-    async def _reach_leaving_level(self, gone: Sequence[BrokerImage] = ()) -> None:
-        """Raise the feature level to LEAVING_LEVEL. Old brokers that are `gone` count as supporting it;
-        otherwise they would block the level that is needed to forget them.
-        """
-        supporters = tuple(BrokerStart(broker.broker_id, broker.epoch) for broker in gone)
-        while (level := self._metadata.image.feature_level) < LEAVING_LEVEL:
-            command = RaiseFeatureLevel(level + 1, supporters)
-            if why_not_raise(self._metadata.image, command):
-                raise UnsupportedFormat(what="leaving and forgetting need all brokers to be upgraded")
-            await self._metadata.propose(command)
 
     async def _propose_with_retries(self, decide: Callable[[MetadataImage], Sequence[Command]]) -> None:
         """Propose the commands that `decide` returns, and decide again while any of their items was overtaken

@@ -22,8 +22,9 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import TRIMS_LEVEL
+from millpond.wire.feature_levels import MOVE_THROTTLE_LEVEL, TRIMS_LEVEL
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import (
     check_no_priorities,
@@ -210,7 +211,7 @@ class Topics:
             config = TopicConfig.parse(set_config, topic.config)
             self._check_record_size(config, set_config)
             self._check_feature_level(set_config)
-            check_no_queue(self._metadata.image, topic, config)  # `apply` skips this while older brokers run
+            check_no_queue(self._metadata.image, topic, config)
             check_no_priorities(self._metadata.image, topic, config)
             changed = SetTopicConfig(
                 topic_id=topic.topic_id,
@@ -374,13 +375,15 @@ class Topics:
         return results
 
     def _check_feature_level(self, config: Mapping[str, str]) -> None:
-        """Refuse settings that older brokers do not support, while the cluster has any such broker."""
+        """Reject settings that the cluster's feature level does not support yet, or no longer."""
         level = self._metadata.image.feature_level
         if (needed := needs_level(config)) > level:
             raise BrokerNotReady(
                 reason=f"these settings need feature level {needed}, and the cluster has {level}: upgrade all"
                 " brokers first"
             )
+        if level >= MOVE_THROTTLE_LEVEL and decode_throttle(TopicConfig.parse(config).catch_up_rate):
+            raise InvalidConfig(key="catch_up_rate", reason="no longer holds a throttle; upgrade this client")
 
     def _check_record_size(self, config: TopicConfig, named: Mapping[str, str]) -> None:
         """Refuse a record_bytes_max that this broker cannot honour, if it is among the `named` settings of

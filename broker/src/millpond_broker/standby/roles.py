@@ -8,8 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from millpond.wire.errors import InvalidRequest, TopicExists, UnsupportedFormat
-from millpond.wire.feature_levels import ROLES_LEVEL
+from millpond.wire.errors import InvalidRequest, TopicExists
 from millpond.wire.standby import ROLES
 from millpond_broker.core.cluster.internal_topics import new_internal_topic, staging_topic
 from millpond_broker.core.metadata.commands import ID_BYTES, SetRole
@@ -36,8 +35,6 @@ class Roles:
         UnsupportedFormat, and as `Proposing.propose`.
         """
         _check_command(command)
-        if self._metadata.image.feature_level < ROLES_LEVEL:
-            raise UnsupportedFormat(what="a cluster can be mirrored once all its brokers have been upgraded")
         since = await self._metadata.propose(command)
         assert isinstance(since, int), "it is the result of the command"
         with acting_for(since, lambda: self._metadata.image):

@@ -65,7 +65,6 @@ class JobRecords:
         read: Read,
         *,
         home: str = "",
-        packs_histories: Callable[[], bool] = lambda: True,
         value_bytes_max: Callable[[], int] = lambda: VALUE_BYTES_CEILING,
         log_start: Callable[[], int],
         is_cached: IsCached,
@@ -74,12 +73,11 @@ class JobRecords:
         check_space: CheckSpace,
     ) -> None:
         """`no_room` returns the error to raise if the index has a share of the keys that it may. The owner's
-        `Partition` describes `home`, `packs_histories`, `value_bytes_max` and `is_local`.
+        `Partition` describes `home`, `value_bytes_max` and `is_local`.
         """
         self.keys: Final = keys
         self.index: Final = keys.jobs
         self.home: Final = home
-        self.packs_histories: Final = packs_histories
         self.value_bytes_max: Final = value_bytes_max
         self.is_local: Final = is_local
         self.check_space: Final = check_space

@@ -17,13 +17,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from millpond.wire.errors import BrokerNotReady, MillpondError, UnknownPartition, UnsupportedFormat
-from millpond.wire.feature_levels import (
-    HELD_COMMITS_LEVEL,
-    LEADERSHIP_LEVEL,
-    POWER_LOSS_LEVEL,
-    TRANSACTIONS_LEVEL,
-)
+from millpond.wire.errors import BrokerNotReady, MillpondError, UnknownPartition
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
@@ -529,8 +523,6 @@ class Transactions:
     def _storable_leadership_of(self, topic_id: bytes, number: int) -> Leadership | None:
         """Return a partition's leadership for the machine to store, as `LeadershipOf` describes."""
         image = self._metadata.image
-        if image.feature_level < POWER_LOSS_LEVEL:  # an older coordinator could not load the epoch
-            return None
         return latest_leadership(image, topic_id, number)
 
     async def _expire_delegated(self) -> None:
@@ -556,16 +548,12 @@ class Transactions:
 
     def of(self, name: str) -> TransactionCoordinator:
         """Return the coordinator of a transactional id. Raises as `Coordinators.of`, and BrokerNotReady."""
-        if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
-            raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return self._coordinators.of(name)
 
     async def hold_commits(
         self, number: int, holder: int, seconds: float, topic_ids: set[bytes]
     ) -> tuple[int, int]:
         """Call `hold_commits` of a partition's coordinator. Also raises as `Coordinators.at`."""
-        if self._metadata.image.feature_level < HELD_COMMITS_LEVEL:
-            raise UnsupportedFormat(what="commits can be held once all brokers have been upgraded")
         if number >= TRANSACTIONS.partitions:
             raise UnknownPartition(
                 topic=TRANSACTIONS.name, partition=number, partitions=TRANSACTIONS.partitions
@@ -594,8 +582,6 @@ class Transactions:
     def may_have_lost(self, topic_id: bytes, number: int, leader_epoch: int) -> bool:
         """Whether a partition may lack records that it has acknowledged in this leader epoch."""
         image = self._metadata.image
-        if image.feature_level < LEADERSHIP_LEVEL:  # an older leader may not have told the producer its epoch
-            return False
         leadership = latest_leadership(image, topic_id, number)
         return leadership is not None and leader_epoch < leadership.loss_epoch
 
@@ -664,8 +650,6 @@ class Transactions:
         return found
 
     async def _ask_coordinator(self, number: int, inquiries: Sequence[r.Inquiry]) -> Sequence[r.Outcome]:
-        if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
-            raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         topic = self._metadata.image.topics.get(TRANSACTIONS.topic_id)
         leader = self._broker_id if topic is None else topic.partitions[number].leader
         if leader is None:

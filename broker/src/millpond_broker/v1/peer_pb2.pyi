@@ -37,16 +37,18 @@ class PeerFrame(_message.Message):
     def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., challenge: _Optional[_Union[PeerChallenge, _Mapping]] = ..., proof: _Optional[_Union[PeerProof, _Mapping]] = ..., accepted: _Optional[_Union[PeerAccepted, _Mapping]] = ..., pieces: _Optional[_Union[PeerPieces, _Mapping]] = ..., refusal: _Optional[_Union[PeerRefusal, _Mapping]] = ...) -> None: ...
 
 class PeerName(_message.Message):
-    __slots__ = ("broker_id", "directory_id", "cluster_id", "incarnation")
+    __slots__ = ("broker_id", "directory_id", "cluster_id", "incarnation", "feature_level")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     DIRECTORY_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     directory_id: str
     cluster_id: bytes
     incarnation: bytes
-    def __init__(self, broker_id: _Optional[int] = ..., directory_id: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., incarnation: _Optional[bytes] = ...) -> None: ...
+    feature_level: int
+    def __init__(self, broker_id: _Optional[int] = ..., directory_id: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., incarnation: _Optional[bytes] = ..., feature_level: _Optional[int] = ...) -> None: ...
 
 class PeerHello(_message.Message):
     __slots__ = ("version", "role", "opener", "wanted_broker_id", "nonce")

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$millpond_broker/v1/replication.proto\x12\x14millpond.v1.internal\"\xed\x04\n\x12ReplicationMessage\x12\x33\n\x05hello\x18\x01 \x01(\x0b\x32\".millpond.v1.internal.ReplicaHelloH\x00\x12\x38\n\x06stated\x18\x02 \x01(\x0b\x32&.millpond.v1.internal.ReplicaStatementH\x00\x12\x44\n\x0c\x61\x63knowledged\x18\x03 \x01(\x0b\x32,.millpond.v1.internal.ReplicaAcknowledgementH\x00\x12\x33\n\x05taken\x18\x04 \x01(\x0b\x32\".millpond.v1.internal.ReplicaTakenH\x00\x12\x37\n\x07serving\x18\x10 \x01(\x0b\x32$.millpond.v1.internal.ReplicaServingH\x00\x12;\n\tdiverging\x18\x11 \x01(\x0b\x32&.millpond.v1.internal.ReplicaDivergingH\x00\x12?\n\x0cout_of_range\x18\x12 \x01(\x0b\x32\'.millpond.v1.internal.ReplicaOutOfRangeH\x00\x12\x35\n\x06\x66\x65nced\x18\x13 \x01(\x0b\x32#.millpond.v1.internal.ReplicaFencedH\x00\x12\x42\n\runknown_epoch\x18\x14 \x01(\x0b\x32).millpond.v1.internal.ReplicaUnknownEpochH\x00\x12\x33\n\x06pushed\x18\x15 \x01(\x0b\x32!.millpond.v1.internal.ReplicaPushH\x00\x42\x06\n\x04kind\"G\n\x0cReplicaHello\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x14\n\x0c\x62roker_epoch\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\"\\\n\x0eReplicaSession\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x14\n\x0cleader_epoch\x18\x03 \x01(\r\x12\x0f\n\x07session\x18\x04 \x01(\x04\"\xc6\x02\n\x10ReplicaStatement\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x10\n\x08\x66ollower\x18\x02 \x01(\r\x12\x14\n\x0c\x62roker_epoch\x18\x03 \x01(\x04\x12\x14\n\x0c\x66\x65tch_offset\x18\x04 \x01(\x04\x12\x17\n\nlast_epoch\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0b\x64urable_end\x18\x06 \x01(\x04\x12\x11\n\tstated_in\x18\x07 \x01(\r\x12\x11\n\tlog_start\x18\x08 \x01(\x04\x12\x13\n\x0bwrite_error\x18\t \x01(\t\x12\x12\n\ncleaned_to\x18\n \x01(\x04\x12\x18\n\x10lacks_keys_below\x18\x0b \x01(\x04\x12\x17\n\x0flacks_producers\x18\x0c \x01(\x08\x42\r\n\x0b_last_epoch\"\xae\x01\n\x16ReplicaAcknowledgement\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x0f\n\x07log_end\x18\x02 \x01(\x04\x12\x13\n\x0b\x64urable_end\x18\x03 \x01(\x04\x12\x11\n\tlog_start\x18\x04 \x01(\x04\x12\x0e\n\x06leaves\x18\x05 \x01(\x08\x12\x14\n\x0c\x63onfirmation\x18\x06 \x01(\x04\"G\n\x0cReplicaTaken\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"\xb0\x01\n\x0eReplicaServing\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x13\n\x0b\x66rom_offset\x18\x02 \x01(\x04\x12\x16\n\x0ehigh_watermark\x18\x03 \x01(\x04\x12\x11\n\tlog_start\x18\x04 \x01(\x04\x12\x10\n\x08has_keys\x18\x05 \x01(\x08\x12\x15\n\rhas_producers\x18\x06 \x01(\x08\"e\n\x10ReplicaDiverging\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x04\"\x81\x01\n\x11ReplicaOutOfRange\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x11\n\tlog_start\x18\x02 \x01(\x04\x12\x0f\n\x07log_end\x18\x03 \x01(\x04\x12\x11\n\tstarts_at\x18\x04 \x01(\x04\"]\n\rReplicaFenced\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x15\n\rcurrent_epoch\x18\x02 \x01(\r\"c\n\x13ReplicaUnknownEpoch\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x15\n\rcurrent_epoch\x18\x02 \x01(\r\"\xf1\x01\n\x0bReplicaPush\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x13\n\x0b\x66rom_offset\x18\x02 \x01(\x04\x12\x16\n\x0ehigh_watermark\x18\x03 \x01(\x04\x12\x11\n\tlog_start\x18\x04 \x01(\x04\x12\x15\n\rsettled_below\x18\x05 \x01(\x04\x12\x14\n\x0c\x63onfirmation\x18\x06 \x01(\x04\x12\x12\n\ncleaned_to\x18\x07 \x01(\x04\x12\x19\n\x0c\x63ompacted_to\x18\x08 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_compacted_tob\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$millpond_broker/v1/replication.proto\x12\x14millpond.v1.internal\"\xcf\x03\n\x12ReplicationMessage\x12\x33\n\x05hello\x18\x01 \x01(\x0b\x32\".millpond.v1.internal.ReplicaHelloH\x00\x12\x38\n\x06stated\x18\x02 \x01(\x0b\x32&.millpond.v1.internal.ReplicaStatementH\x00\x12\x37\n\x07serving\x18\x10 \x01(\x0b\x32$.millpond.v1.internal.ReplicaServingH\x00\x12;\n\tdiverging\x18\x11 \x01(\x0b\x32&.millpond.v1.internal.ReplicaDivergingH\x00\x12?\n\x0cout_of_range\x18\x12 \x01(\x0b\x32\'.millpond.v1.internal.ReplicaOutOfRangeH\x00\x12\x35\n\x06\x66\x65nced\x18\x13 \x01(\x0b\x32#.millpond.v1.internal.ReplicaFencedH\x00\x12\x42\n\runknown_epoch\x18\x14 \x01(\x0b\x32).millpond.v1.internal.ReplicaUnknownEpochH\x00\x42\x06\n\x04kindJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05J\x04\x08\x15\x10\x16\"G\n\x0cReplicaHello\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x14\n\x0c\x62roker_epoch\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\"\\\n\x0eReplicaSession\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\x14\n\x0cleader_epoch\x18\x03 \x01(\r\x12\x0f\n\x07session\x18\x04 \x01(\x04\"\xc6\x02\n\x10ReplicaStatement\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x10\n\x08\x66ollower\x18\x02 \x01(\r\x12\x14\n\x0c\x62roker_epoch\x18\x03 \x01(\x04\x12\x14\n\x0c\x66\x65tch_offset\x18\x04 \x01(\x04\x12\x17\n\nlast_epoch\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0b\x64urable_end\x18\x06 \x01(\x04\x12\x11\n\tstated_in\x18\x07 \x01(\r\x12\x11\n\tlog_start\x18\x08 \x01(\x04\x12\x13\n\x0bwrite_error\x18\t \x01(\t\x12\x12\n\ncleaned_to\x18\n \x01(\x04\x12\x18\n\x10lacks_keys_below\x18\x0b \x01(\x04\x12\x17\n\x0flacks_producers\x18\x0c \x01(\x08\x42\r\n\x0b_last_epoch\"\xb0\x01\n\x0eReplicaServing\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x13\n\x0b\x66rom_offset\x18\x02 \x01(\x04\x12\x16\n\x0ehigh_watermark\x18\x03 \x01(\x04\x12\x11\n\tlog_start\x18\x04 \x01(\x04\x12\x10\n\x08has_keys\x18\x05 \x01(\x08\x12\x15\n\rhas_producers\x18\x06 \x01(\x08\"e\n\x10ReplicaDiverging\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\r\n\x05\x65poch\x18\x02 \x01(\r\x12\x0b\n\x03\x65nd\x18\x03 \x01(\x04\"\x81\x01\n\x11ReplicaOutOfRange\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x11\n\tlog_start\x18\x02 \x01(\x04\x12\x0f\n\x07log_end\x18\x03 \x01(\x04\x12\x11\n\tstarts_at\x18\x04 \x01(\x04\"]\n\rReplicaFenced\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x15\n\rcurrent_epoch\x18\x02 \x01(\r\"c\n\x13ReplicaUnknownEpoch\x12\x35\n\x07session\x18\x01 \x01(\x0b\x32$.millpond.v1.internal.ReplicaSession\x12\x15\n\rcurrent_epoch\x18\x02 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,27 +32,21 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millpond_broker.v1.replicat
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REPLICATIONMESSAGE']._serialized_start=63
-  _globals['_REPLICATIONMESSAGE']._serialized_end=684
-  _globals['_REPLICAHELLO']._serialized_start=686
-  _globals['_REPLICAHELLO']._serialized_end=757
-  _globals['_REPLICASESSION']._serialized_start=759
-  _globals['_REPLICASESSION']._serialized_end=851
-  _globals['_REPLICASTATEMENT']._serialized_start=854
-  _globals['_REPLICASTATEMENT']._serialized_end=1180
-  _globals['_REPLICAACKNOWLEDGEMENT']._serialized_start=1183
-  _globals['_REPLICAACKNOWLEDGEMENT']._serialized_end=1357
-  _globals['_REPLICATAKEN']._serialized_start=1359
-  _globals['_REPLICATAKEN']._serialized_end=1430
-  _globals['_REPLICASERVING']._serialized_start=1433
-  _globals['_REPLICASERVING']._serialized_end=1609
-  _globals['_REPLICADIVERGING']._serialized_start=1611
-  _globals['_REPLICADIVERGING']._serialized_end=1712
-  _globals['_REPLICAOUTOFRANGE']._serialized_start=1715
-  _globals['_REPLICAOUTOFRANGE']._serialized_end=1844
-  _globals['_REPLICAFENCED']._serialized_start=1846
-  _globals['_REPLICAFENCED']._serialized_end=1939
-  _globals['_REPLICAUNKNOWNEPOCH']._serialized_start=1941
-  _globals['_REPLICAUNKNOWNEPOCH']._serialized_end=2040
-  _globals['_REPLICAPUSH']._serialized_start=2043
-  _globals['_REPLICAPUSH']._serialized_end=2284
+  _globals['_REPLICATIONMESSAGE']._serialized_end=526
+  _globals['_REPLICAHELLO']._serialized_start=528
+  _globals['_REPLICAHELLO']._serialized_end=599
+  _globals['_REPLICASESSION']._serialized_start=601
+  _globals['_REPLICASESSION']._serialized_end=693
+  _globals['_REPLICASTATEMENT']._serialized_start=696
+  _globals['_REPLICASTATEMENT']._serialized_end=1022
+  _globals['_REPLICASERVING']._serialized_start=1025
+  _globals['_REPLICASERVING']._serialized_end=1201
+  _globals['_REPLICADIVERGING']._serialized_start=1203
+  _globals['_REPLICADIVERGING']._serialized_end=1304
+  _globals['_REPLICAOUTOFRANGE']._serialized_start=1307
+  _globals['_REPLICAOUTOFRANGE']._serialized_end=1436
+  _globals['_REPLICAFENCED']._serialized_start=1438
+  _globals['_REPLICAFENCED']._serialized_end=1531
+  _globals['_REPLICAUNKNOWNEPOCH']._serialized_start=1533
+  _globals['_REPLICAUNKNOWNEPOCH']._serialized_end=1632
 # @@protoc_insertion_point(module_scope)

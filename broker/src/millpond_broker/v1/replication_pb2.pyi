@@ -6,28 +6,22 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReplicationMessage(_message.Message):
-    __slots__ = ("hello", "stated", "acknowledged", "taken", "serving", "diverging", "out_of_range", "fenced", "unknown_epoch", "pushed")
+    __slots__ = ("hello", "stated", "serving", "diverging", "out_of_range", "fenced", "unknown_epoch")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     STATED_FIELD_NUMBER: _ClassVar[int]
-    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_FIELD_NUMBER: _ClassVar[int]
     SERVING_FIELD_NUMBER: _ClassVar[int]
     DIVERGING_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_RANGE_FIELD_NUMBER: _ClassVar[int]
     FENCED_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_EPOCH_FIELD_NUMBER: _ClassVar[int]
-    PUSHED_FIELD_NUMBER: _ClassVar[int]
     hello: ReplicaHello
     stated: ReplicaStatement
-    acknowledged: ReplicaAcknowledgement
-    taken: ReplicaTaken
     serving: ReplicaServing
     diverging: ReplicaDiverging
     out_of_range: ReplicaOutOfRange
     fenced: ReplicaFenced
     unknown_epoch: ReplicaUnknownEpoch
-    pushed: ReplicaPush
-    def __init__(self, hello: _Optional[_Union[ReplicaHello, _Mapping]] = ..., stated: _Optional[_Union[ReplicaStatement, _Mapping]] = ..., acknowledged: _Optional[_Union[ReplicaAcknowledgement, _Mapping]] = ..., taken: _Optional[_Union[ReplicaTaken, _Mapping]] = ..., serving: _Optional[_Union[ReplicaServing, _Mapping]] = ..., diverging: _Optional[_Union[ReplicaDiverging, _Mapping]] = ..., out_of_range: _Optional[_Union[ReplicaOutOfRange, _Mapping]] = ..., fenced: _Optional[_Union[ReplicaFenced, _Mapping]] = ..., unknown_epoch: _Optional[_Union[ReplicaUnknownEpoch, _Mapping]] = ..., pushed: _Optional[_Union[ReplicaPush, _Mapping]] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[ReplicaHello, _Mapping]] = ..., stated: _Optional[_Union[ReplicaStatement, _Mapping]] = ..., serving: _Optional[_Union[ReplicaServing, _Mapping]] = ..., diverging: _Optional[_Union[ReplicaDiverging, _Mapping]] = ..., out_of_range: _Optional[_Union[ReplicaOutOfRange, _Mapping]] = ..., fenced: _Optional[_Union[ReplicaFenced, _Mapping]] = ..., unknown_epoch: _Optional[_Union[ReplicaUnknownEpoch, _Mapping]] = ...) -> None: ...
 
 class ReplicaHello(_message.Message):
     __slots__ = ("broker_id", "broker_epoch", "number")
@@ -78,32 +72,6 @@ class ReplicaStatement(_message.Message):
     lacks_keys_below: int
     lacks_producers: bool
     def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ..., cleaned_to: _Optional[int] = ..., lacks_keys_below: _Optional[int] = ..., lacks_producers: bool = ...) -> None: ...
-
-class ReplicaAcknowledgement(_message.Message):
-    __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves", "confirmation")
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    LOG_END_FIELD_NUMBER: _ClassVar[int]
-    DURABLE_END_FIELD_NUMBER: _ClassVar[int]
-    LOG_START_FIELD_NUMBER: _ClassVar[int]
-    LEAVES_FIELD_NUMBER: _ClassVar[int]
-    CONFIRMATION_FIELD_NUMBER: _ClassVar[int]
-    session: ReplicaSession
-    log_end: int
-    durable_end: int
-    log_start: int
-    leaves: bool
-    confirmation: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., log_end: _Optional[int] = ..., durable_end: _Optional[int] = ..., log_start: _Optional[int] = ..., leaves: bool = ..., confirmation: _Optional[int] = ...) -> None: ...
-
-class ReplicaTaken(_message.Message):
-    __slots__ = ("topic_id", "partition", "size_bytes")
-    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
-    PARTITION_FIELD_NUMBER: _ClassVar[int]
-    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    topic_id: bytes
-    partition: int
-    size_bytes: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class ReplicaServing(_message.Message):
     __slots__ = ("session", "from_offset", "high_watermark", "log_start", "has_keys", "has_producers")
@@ -158,23 +126,3 @@ class ReplicaUnknownEpoch(_message.Message):
     session: ReplicaSession
     current_epoch: int
     def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., current_epoch: _Optional[int] = ...) -> None: ...
-
-class ReplicaPush(_message.Message):
-    __slots__ = ("session", "from_offset", "high_watermark", "log_start", "settled_below", "confirmation", "cleaned_to", "compacted_to")
-    SESSION_FIELD_NUMBER: _ClassVar[int]
-    FROM_OFFSET_FIELD_NUMBER: _ClassVar[int]
-    HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
-    LOG_START_FIELD_NUMBER: _ClassVar[int]
-    SETTLED_BELOW_FIELD_NUMBER: _ClassVar[int]
-    CONFIRMATION_FIELD_NUMBER: _ClassVar[int]
-    CLEANED_TO_FIELD_NUMBER: _ClassVar[int]
-    COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
-    session: ReplicaSession
-    from_offset: int
-    high_watermark: int
-    log_start: int
-    settled_below: int
-    confirmation: int
-    cleaned_to: int
-    compacted_to: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., from_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., settled_below: _Optional[int] = ..., confirmation: _Optional[int] = ..., cleaned_to: _Optional[int] = ..., compacted_to: _Optional[int] = ...) -> None: ...

@@ -33,7 +33,7 @@ class Peer(NamedTuple):
     port: int
     rack: str = ""
     shares_transactions: bool = True
-    """False for an older gateway, which keeps open transactions in its memory."""
+    """Always true. A gateway of the previous release would otherwise route transactions by client id."""
 
     def to_heartbeat(self) -> bytes:
         """Encode this gateway's heartbeat."""
@@ -57,7 +57,6 @@ def decode_heartbeat(value: bytes) -> Peer | None:
             str(found["host"]),
             int(found["port"]),
             str(found.get("rack", "")),
-            bool(found.get("shares_transactions")),
         )
     except (ValueError, TypeError, KeyError):
         return None

@@ -291,18 +291,13 @@ type ClusterMetadata struct {
 	// cluster. Use the full name to compute which partition of an internal topic holds a group or a scheduled
 	// message.
 	Tenant string `protobuf:"bytes,11,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// The cluster's feature level, which says what all its brokers support. 0: the responding broker is too old
-	// to report it, so the level is 8 at most. Above 23, this is only the level that a tool must support to read
-	// all the settings in use; see `current_feature_level`.
+	// The feature level that a tool must support to read all settings; see `current_feature_level`.
 	FeatureLevel uint32 `protobuf:"varint,12,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// The cluster's time in ms since 1970. 0: the responding broker is too old to report it.
 	NowMs int64 `protobuf:"varint,13,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
 	// Whether the responding broker is configured to keep the feature level from rising. Set only by Describe.
 	HoldsFeatureLevel bool `protobuf:"varint,14,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
-	// Like `feature_level`, but exact up to 24. 0: the responding broker is older, so use `feature_level`.
-	ExactFeatureLevel uint32 `protobuf:"varint,15,opt,name=exact_feature_level,json=exactFeatureLevel,proto3" json:"exact_feature_level,omitempty"`
-	// The cluster's feature level, never capped. Clients must accept a level that they do not know.
-	// 0: the responding broker is older, so use `exact_feature_level`.
+	// The cluster's feature level. Clients must accept a level that they do not know.
 	CurrentFeatureLevel uint32 `protobuf:"varint,16,opt,name=current_feature_level,json=currentFeatureLevel,proto3" json:"current_feature_level,omitempty"`
 	// Additional problems of the responding broker, which do not make the cluster unhealthy. They are not in
 	// `troubles`, because older clients treat every unknown kind as a failure.
@@ -440,13 +435,6 @@ func (x *ClusterMetadata) GetHoldsFeatureLevel() bool {
 		return x.HoldsFeatureLevel
 	}
 	return false
-}
-
-func (x *ClusterMetadata) GetExactFeatureLevel() uint32 {
-	if x != nil {
-		return x.ExactFeatureLevel
-	}
-	return 0
 }
 
 func (x *ClusterMetadata) GetCurrentFeatureLevel() uint32 {
@@ -933,7 +921,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x0fDescribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"'\n" +
 	"\fWatchRequest\x12\x17\n" +
-	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xc8\x05\n" +
+	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\x9e\x05\n" +
 	"\x0fClusterMetadata\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -952,11 +940,10 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x06tenant\x18\v \x01(\tR\x06tenant\x12#\n" +
 	"\rfeature_level\x18\f \x01(\rR\ffeatureLevel\x12\x15\n" +
 	"\x06now_ms\x18\r \x01(\x03R\x05nowMs\x12.\n" +
-	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\x12.\n" +
-	"\x13exact_feature_level\x18\x0f \x01(\rR\x11exactFeatureLevel\x122\n" +
+	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\x122\n" +
 	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevel\x120\n" +
 	"\bwarnings\x18\x11 \x03(\v2\x14.millpond.v1.TroubleR\bwarnings\x12.\n" +
-	"\anotices\x18\x12 \x03(\v2\x14.millpond.v1.TroubleR\anotices\"Q\n" +
+	"\anotices\x18\x12 \x03(\v2\x14.millpond.v1.TroubleR\anoticesJ\x04\b\x0f\x10\x10\"Q\n" +
 	"\aTrouble\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1e\n" +

@@ -10,7 +10,6 @@ from millpond._definitions.plan import Change, Plan, details_of
 from millpond._definitions.reading import DEFAULT, Definitions
 from millpond._definitions.state import issuer_settings
 from millpond.client import Client
-from millpond.wire.credentials import check_client_id_level
 from millpond_broker.core.access.credentials import IssuerSettings
 from millpond_broker.core.access.issuers import check_settings
 from millpond_broker.core.metadata import issuers
@@ -38,8 +37,6 @@ def _set(plan: Plan, place: Place, settings: IssuerSettings) -> None:
     now = None if present is None else _shown(present.settings)
     if now == _shown(settings):
         return
-    if settings.match_client_id:
-        check_client_id_level(plan.image.feature_level)
     check_settings(settings, plan.image.access.issuers)
 
     async def send(client: Client) -> None:

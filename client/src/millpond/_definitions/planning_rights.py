@@ -43,7 +43,7 @@ def plan_grants(plan: Plan, file: Definitions) -> None:
     count = len(plan.mistakes)
     # Each rule is tried alone, so that a refusal is reported at that rule's line.
     for rule in added:
-        with plan.at(file.rules[rule]), calls.explaining_view(alone.feature_level, [rule.operation]):
+        with plan.at(file.rules[rule]):
             rights.change_rules(alone, 0, ChangeRules(added=(rule,)))
     for rules in _parts(added) if len(plan.mistakes) == count else ():
         _change_rules(plan, file.rules[rules[0]], added=rules)

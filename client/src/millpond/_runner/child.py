@@ -66,8 +66,8 @@ class _RemoteLease:
         self._facts = facts
         self.was_cancelled = False
 
-    def slot_key(self, has_rate: bool = False, /) -> int | None:
-        slot = self._facts.slots[has_rate]
+    def slot_key(self) -> int | None:
+        slot = self._facts.slot
         if isinstance(slot, str):
             raise InvalidRequest(reason=slot)
         return slot

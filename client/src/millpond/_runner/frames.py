@@ -60,10 +60,8 @@ class LeaseFacts(NamedTuple):
     is_redriven: bool
     may_have_run: bool
     receipt: Receipt | None
-    slots: list[int | str | None]
-    """What `Holder.slot_key` returns without a rate (index 0) and with one (index 1). A text is the reason of
-    the InvalidRequest that it raises.
-    """
+    slot: int | str | None
+    """What `Holder.slot_key` returns. A text is the reason of the InvalidRequest that it raises."""
 
 
 def frame(*items: object) -> bytes:

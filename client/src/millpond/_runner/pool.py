@@ -432,15 +432,14 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
         "expires_at": message.expires_at,
         "trace": getattr(message, "trace", None),
     }
-    slots: list[int | str | None] = []
-    for has_rate in False, True:
-        try:
-            slots.append(message.lease.slot_key(has_rate))
-        except InvalidRequest as refusal:
-            slots.append(refusal.reason)
+    slot: int | str | None
+    try:
+        slot = message.lease.slot_key()
+    except InvalidRequest as refusal:
+        slot = refusal.reason
     lease = message.lease
     lease_facts = LeaseFacts(
-        lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slots
+        lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slot
     )
     record = (*message[:6],)  # all fields but the headers
     contents = record, message.headers or None, attributes, lease_facts

@@ -53,8 +53,10 @@ from millpond.wire.errors import (
     Outcome,
     Unauthenticated,
     UnknownTopic,
+    UnsupportedFormat,
     caused,
 )
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 
 T = TypeVar("T")
 
@@ -215,7 +217,7 @@ class Connection:
         Raises InvalidConfig for an invalid address, and for addresses of different clusters. Raises
         ClusterUnavailable, with the error of each address, if no broker answers within `timeout` seconds, or
         as soon as it is clear that none of the addresses is a broker's. Raises Unauthenticated if a broker
-        does not know this client.
+        does not know this client, and UnsupportedFormat if the brokers are too old.
         """
         process.check()
         connection = cls(addresses_of(bootstrap), client_id, timeout, tls, authorization, is_direct=is_direct)
@@ -233,6 +235,8 @@ class Connection:
                 )
             if connection.view.version < 0:
                 raise connection._why_not_open()
+            if connection.view.feature_level < PREVIOUS_LEVEL:
+                raise UnsupportedFormat(what="the brokers are too old for this client; upgrade them first")
             if isinstance(authorization, TokenFile):
                 authorization.was_accepted = True
             await connection._aliases.choose_at_start()

@@ -182,11 +182,6 @@ def update_of(update: metadata_pb2.MetadataUpdate, *, whole: bool) -> ClusterUpd
         tuple(update.removed_topic_ids),
         changed.batch_bytes_max,
         changed.tenant,
-        feature_level_of(changed),
+        changed.current_feature_level,
         changed.feature_level,
     )
-
-
-def feature_level_of(metadata: metadata_pb2.ClusterMetadata) -> int:
-    """Return the cluster's feature level, from the newest field that the broker has set."""
-    return metadata.current_feature_level or metadata.exact_feature_level or metadata.feature_level

@@ -61,7 +61,6 @@ from millpond.wire.errors import (
     TopicExists,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import GROWTH_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 from millpond.wire.retention import check_retention
@@ -445,9 +444,6 @@ class Admin(
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
         deadline = self._connection.deadline(timeout)
-        # Older brokers do not check ordered queues, so the client does.
-        if partitions is not None and self._connection.view.feature_level < GROWTH_LEVEL:
-            await self._check_order_allows(name, partitions, deadline)
         topic = await calls.alter_topic(
             self._connection,
             name,

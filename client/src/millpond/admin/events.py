@@ -11,7 +11,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.retry import is_transient
 from millpond.wire.cluster_events import ClusterEvent, PartitionChange
 from millpond.wire.durations import Duration
-from millpond.wire.errors import InvalidRequest, MillpondError, UnsupportedFormat
+from millpond.wire.errors import InvalidRequest, MillpondError
 
 __all__ = ["ClusterEvent", "EventAdmin", "PartitionChange"]
 
@@ -94,8 +94,7 @@ class EventAdmin:
                 events, index = await list_events(self._connection, query, self._connection.deadline(None))
             except MillpondError as error:
                 self._connection.check()
-                # During a rolling upgrade, only older brokers may be running for a moment.
-                if not (is_transient(error) or isinstance(error, UnsupportedFormat)):
+                if not is_transient(error):
                     raise
                 events = []
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from millpond._transport.admin import access as calls
 from millpond._transport.connection import Connection
-from millpond.wire.credentials import check_client_id_level
 from millpond.wire.durations import Duration
 
 
@@ -101,8 +100,6 @@ class IssuerAdmin:
             "no_console": no_console,
             "match_client_id": match_client_id,
         }
-        if match_client_id:
-            check_client_id_level(self._connection.view.feature_level)
         deadline = self._connection.deadline(timeout)
         await calls.set_issuer(self._connection, settings, deadline, replace=replace, check=check)
 

@@ -34,7 +34,7 @@ from millpond.consumer import Consumer, Isolation
 from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import Priority, companion
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
+from millpond.wire.errors import GroupNotEmpty, InvalidConfig, UnknownGroup
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
@@ -526,36 +526,6 @@ class QueueContents(QueueAdmin):
         return await calls.change_seen(
             self._connection, wanted.group, seen, wanted.deadline, reopen=reopen, spares_redriven=are_dead
         )
-
-    async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:
-        """Raise InvalidRequest if growing the topic to `partitions` could break the order of a queue
-        (rule Q7).
-
-        Messages in new partitions could overtake unsettled messages of the same key. This is the client's
-        check for clusters whose brokers are too old to make it.
-        """
-        connection = self._connection
-        await catch_up(connection, deadline)
-        if partitions <= len((await connection.topic(topic, deadline)).partitions):
-            return
-        keys = dict.fromkeys(self._partitions_of(tiers(topic, connection.view.topics)))
-        for queue in await self._list_queues_if_supported(topic, deadline):
-            found = (await calls.describe(connection, queue.group, keys, deadline)).values()
-            has_order = queue.settings.order in _ORDERS.values() or any(
-                each.order for each in _merge_workers(found)
-            )
-            if has_order and (count := sum(map(_unsettled_count, found))):
-                raise InvalidRequest(
-                    reason=f"the queue {queue.group!r} keeps an order and has not settled {count} messages of"
-                    f" {topic!r}, which later ones in new partitions would overtake; add partitions when"
-                    " it is empty, or give up the order first"
-                )
-
-    async def _list_queues_if_supported(self, topic: str, deadline: Deadline) -> list[QueueListing]:
-        try:
-            return await self.list_queues(topic, timeout=self._connection.left_s(deadline))
-        except UnsupportedFormat:  # the brokers are older than queues
-            return []
 
     # --- finding messages -----------------------------------------------------------------------------
 

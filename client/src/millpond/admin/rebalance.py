@@ -288,12 +288,9 @@ class RebalanceAdmin:
         await self._run_moves([*resumed, *moves], at_once, on_progress, deadline, throttle or 0)
 
     async def _set_leaving(self, brokers: set[int]) -> None:
-        """Mark exactly these brokers as leaving. A cluster with older brokers does not support that, and is
-        rebalanced anyway.
-        """
+        """Mark exactly these brokers as leaving."""
         if brokers != {broker.id for broker in self._connection.view.brokers.values() if broker.leaving}:
-            with suppress(UnsupportedFormat):
-                await calls.set_leaving(self._connection, brokers, self._connection.deadline(None))
+            await calls.set_leaving(self._connection, brokers, self._connection.deadline(None))
 
     def _blocked_moves(self, moving: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
         """Return the moves that are blocked, each with the reason."""

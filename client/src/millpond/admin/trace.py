@@ -299,7 +299,6 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         left_s = self._connection.left_s(deadline)
         listed = await self.list_scheduled(topic, limit=SCHEDULED_MAX, timeout=left_s)
         if len(listed) == SCHEDULED_MAX and all(each.id != message_id for each in listed):
-            # Only if the list was cut off, since older brokers lack this call.
             found = await self.find_scheduled(topic, message_id, timeout=self._connection.left_s(deadline))
             listed = [] if found is None else [found]
         for each in listed:

@@ -16,7 +16,6 @@ from millpond._transport.backup.calls import StoredGroup, StoredTopic
 from millpond._transport.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest
-from millpond.wire.feature_levels import ROLES_LEVEL
 
 BEGINNINGS: Final = "beginnings"
 """Their key in a snapshot's `requests`, where earlier versions ignore them."""
@@ -40,8 +39,6 @@ def beginnings_of(groups: Mapping[str, StoredGroup], topics: Mapping[str, Stored
 
 async def restore_beginnings(connection: Connection, snapshot: Snapshot) -> list[str]:
     """Store them in a cluster that has all the snapshot's topics. Returns a note for each refusal."""
-    if connection.view.feature_level < ROLES_LEVEL:  # some brokers may not know the request
-        return []
     groups = snapshot.requests.get(BEGINNINGS, {})
     notes = []
 

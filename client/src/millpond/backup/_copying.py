@@ -169,8 +169,6 @@ class Copied(NamedTuple):
     scheduled: int
     doubt: str
     """Why the snapshot may have a message twice, which another run may avoid. Empty if there is no reason."""
-    are_brokers_too_old: bool
-    """Whether it may have a scheduled message twice for that reason, which no other run can avoid."""
 
 
 class _CopyPlan(NamedTuple):
@@ -311,7 +309,6 @@ class Copier:
             new_records,
             moment.scheduled.messages,
             moments.doubt,
-            moments.are_brokers_too_old,
         )
 
     async def _find_cut(self, hold: Hold | None) -> Cut:

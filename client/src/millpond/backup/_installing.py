@@ -10,7 +10,6 @@ from millpond._core.cluster_view import ClusterView
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
 from millpond._transport.connection import Connection
-from millpond.wire.feature_levels import ROLES_LEVEL
 from millpond.wire.origins import EARLIER_NOTE
 from millpond.wire.rebalance_throttle import decode_throttle
 
@@ -120,10 +119,7 @@ async def schedule_again(
         for name, old_id in old_ids.items()
     }
     names = {bytes.fromhex(old_id): known.full_name(name) for name, old_id in old_ids.items()}
-    keeps_ids = known.feature_level >= ROLES_LEVEL  # an older broker could not find a message by such an id
-    found = calls.waiting(
-        pages, ids, names, keeps_missed_runs=keeps_missed_runs, keeps_generated_ids=keeps_ids
-    )
+    found = calls.waiting(pages, ids, names, keeps_missed_runs=keeps_missed_runs)
     # The name by which repeated runs schedule each message only once. It includes the new topic ids,
     # because the topics may be deleted and restored again.
     once = b"".join((snapshot_id.encode(), *sorted(ids.values())))

@@ -76,8 +76,6 @@ class MomentFinder:
         self._commits = commits
         self.doubt = ""
         """Why the last moment may have a message twice, which another moment may avoid; or empty."""
-        self.are_brokers_too_old = False
-        """Whether the last moment has scheduled messages, and some brokers could not hold them."""
         self.held_s = 0.0
         """For how long commits were held so far."""
         self._earlier = {
@@ -157,9 +155,7 @@ class MomentFinder:
                 connection, outage, chosen, read, count_held=self._count_held, seen=self._commits
             ),
         )
-        has_scheduled = bool(moment.scheduled.messages)
-        self.are_brokers_too_old = has_scheduled and scheduled_hold is Hold.UNSUPPORTED
-        if has_scheduled and scheduled_hold is Hold.BROKEN:
+        if moment.scheduled.messages and scheduled_hold is Hold.BROKEN:
             self.doubt = "scheduled messages could not be paused, so one may be sent twice after a restore"
         return moment, hold
 
@@ -191,8 +187,6 @@ class MomentFinder:
         risk = "transactions that committed during the backup may lack their offsets and acknowledgements"
         if hold is Hold.BROKEN:
             self._scope.missing_texts.add(f"commits could not be paused: {risk}")
-        elif hold is Hold.UNSUPPORTED:
-            self._scope.notes.append(f"until all brokers are upgraded, {risk}")
 
     async def _read_positions(self) -> Mapping[str, calls.StoredGroup]:
         found = await calls.read_positions(self._connection, self._scope.outage)

@@ -18,7 +18,6 @@ from millpond._transport.backup.calls import topic_of
 from millpond._transport.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.wire.errors import InvalidConfig, InvalidRequest
-from millpond.wire.feature_levels import NOTES_LEVEL
 from millpond.wire.origins import ORIGIN_NOTE, notes_of_complete_copy
 from millpond.wire.record import TopicPartition
 
@@ -29,8 +28,6 @@ async def complete_lineages(
     """Write the lineage of each topic. `epochs` has the leader epoch in which each partition was filled.
     Returns a note for each topic that has no room for its lineage.
     """
-    if connection.view.feature_level < NOTES_LEVEL:
-        return []
     without_room = []
 
     async def complete(name: str) -> None:

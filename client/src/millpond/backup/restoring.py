@@ -47,7 +47,6 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import NOTES_LEVEL
 from millpond.wire.names import check_topic_name
 from millpond.wire.origins import request_for_copy
 from millpond.wire.record import TopicPartition
@@ -594,8 +593,6 @@ class _RestoreRun:
         """Return the request for a topic of the snapshot, with notes that name its origin (rule M6)."""
         topic = self._topics[name]
         request = {**topic.request, "name": name}
-        if self._connection.view.feature_level < NOTES_LEVEL:
-            return request
         return request_for_copy(bytes.fromhex(topic.id), request)
 
     async def _fill_partition(self, key: TopicPartition, copy: PartitionCopy) -> None:

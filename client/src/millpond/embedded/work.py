@@ -770,7 +770,7 @@ class _LeaseHolder:
         self._is_fresh = lease.is_fresh
         self._slot = lease.slot
 
-    def slot_key(self, _has_rate: bool = False, /) -> int | None:
+    def slot_key(self) -> int | None:
         """The key for which the lease came with a slot."""
         return self._slot
 

@@ -16,7 +16,6 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.partition import LEADER_EPOCH, Partition, PendingAppend
 from millpond.wire.batch import DecodedBatch, parse_batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.coordination import Event, is_snapshot_due, load, slices
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
 from millpond_broker.core.queues.events import ProgressLoaded
@@ -39,7 +38,7 @@ class WorkLog:
         self._load()
 
     def _load(self) -> None:
-        self._machine = QueueMachine(level=lambda: FEATURE_LEVEL)
+        self._machine = QueueMachine()
         offset, _ = self._partition.bounds()
         state = StoredState(offset)
         is_empty = True

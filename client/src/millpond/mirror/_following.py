@@ -225,8 +225,6 @@ class Follower:
         moment = copies.moment_of(
             head, copied.snapshot, self.staging.standby_ms(copied.began_at), stable_ends
         )
-        if copied.are_brokers_too_old:
-            head.add_note(now_ms(), "until the source is upgraded, a fail-over may repeat scheduled messages")
         for gap in copies.gaps_in(head.complete, moment):
             head.gaps += 1
             self._note(gap)

@@ -278,8 +278,7 @@ class Admin:
     and consumers are not interrupted.
 
     If the call is interrupted, the moves that have started continue under its throttle. Call it again to
-    finish, or call `RebalanceAdmin.cancel_moves` to revert the moves in progress. Both remove the
-    throttle.
+    finish, or call `RebalanceAdmin.cancel_moves` to revert the moves in progress.
 
     Args:
         without: The IDs of brokers to move all replicas off, so that they can be stopped permanently.
@@ -887,7 +886,6 @@ class Admin:
 
     Raises:
         UnknownTopic: The topic does not exist.
-        UnsupportedFormat: `values` is set, and not all brokers have been upgraded to support it.
     """
     find_scheduled = _as_blocking(asyncio_admin.Admin.find_scheduled)
     """Look up a scheduled message by its ID.

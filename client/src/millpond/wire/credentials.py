@@ -20,7 +20,6 @@ from itertools import product
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.feature_levels import CLIENT_ID_LEVEL
 
 TOKEN_PREFIX: Final = "mpt_"  # noqa: S105 - what every token begins with
 SECRET_BYTES: Final = 24
@@ -78,14 +77,6 @@ def issuer_of(text: str) -> str | None:
     """Return the issuer that a JWT claims to have, or None."""
     issuer = unverified_claims(text).get("iss")
     return issuer if isinstance(issuer, str) else None
-
-
-def check_client_id_level(feature_level: int) -> None:
-    """Raise InvalidRequest if some broker might ignore an issuer's `match_client_id`."""
-    if feature_level < CLIENT_ID_LEVEL:
-        raise InvalidRequest(
-            reason=f"match_client_id needs feature level {CLIENT_ID_LEVEL}; finish the upgrade"
-        )
 
 
 def without_secrets(text: str) -> str:

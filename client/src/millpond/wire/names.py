@@ -40,7 +40,7 @@ def is_reserved_name(topic: str) -> bool:
 
 def check_topic_name(topic: str, *, allows_heartbeats: bool = True) -> None:
     """Raise InvalidTopicName unless a user may create a topic of this name. Without `allows_heartbeats`,
-    the names of Debezium's heartbeats are reserved too, as they are for older brokers.
+    the names of Debezium's heartbeats are reserved too, as they are in older metadata.
     """
     reason = _why_illegal(topic)
     is_reserved = is_reserved_name(topic) if allows_heartbeats else topic.startswith(RESERVED_PREFIX)

@@ -19,7 +19,6 @@ _MADE: Final = re.compile(r"([0-9]{1,2})-([0-9]{1,19})-([0-9]{12,14})")
 """Matches a generated id (`MadeId`). No message is due before 1973, so its time has at least 12 digits, and a
 user's id such as the date 26-12-2026 does not match.
 """
-_MADE_FOR_OLDER_BROKERS: Final = re.compile(r"[0-9]{1,2}-[0-9]{1,19}-[0-9]{1,14}")
 _EVERY: Final = re.compile(r"@every ([0-9]{1,12})(?:\.([0-9]{1,3}))?s")
 
 
@@ -40,11 +39,6 @@ def made_id(text: str) -> MadeId | None:
     """Parse a generated message id. Returns None for other ids, which users have chosen."""
     found = _MADE.fullmatch(text)
     return None if found is None else MadeId(*map(int, found.groups()))
-
-
-def confuses_older_brokers(chosen: str) -> bool:
-    """Whether brokers before feature level 7 would mistake this user-chosen id for a generated one."""
-    return _MADE_FOR_OLDER_BROKERS.fullmatch(chosen) is not None
 
 
 def every(interval_ms: int) -> str:

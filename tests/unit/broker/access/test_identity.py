@@ -12,13 +12,13 @@ import pytest
 
 from millpond.wire.credentials import SECRET_BYTES, hash_of, make_token, verifier_of
 from millpond.wire.errors import BrokerNotReady, Unauthenticated
-from millpond.wire.feature_levels import ACCESS_LEVEL
 from millpond_broker.access import identity as module
 from millpond_broker.access.identity import Identity, PresentedCredentials, address_key, open_call
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
+from millpond_broker.core.metadata.stored_levels import ACCESS_LEVEL
 from tests.support.clock import FakeClock
 from tests.support.waiting import until
 
@@ -114,15 +114,6 @@ async def test_a_token_that_is_wrong_is_refused_also_where_none_is_required(
     open_to_all = Identity(broker, clock, is_required=False)
     assert "revoked" in await refusal(open_to_all, bearer(TOKEN[:-1] + "1"))
     assert "incomplete" in await refusal(open_to_all, bearer(TOKEN[:-1]))
-
-
-async def test_before_there_can_be_tokens_callers_are_told_to_wait(
-    broker: Broker, identity: Identity
-) -> None:
-    broker.level = ACCESS_LEVEL - 1
-    for shown in (PresentedCredentials(), bearer(TOKEN)):
-        with pytest.raises(BrokerNotReady, match="upgraded"):
-            await identity.caller(shown)
 
 
 async def test_a_token_expires_by_the_clock_of_the_broker(identity: Identity, clock: FakeClock) -> None:

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import NotADataDirectory, StorageFailed
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions, answer_bootstrap
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
 from millpond_broker.core.metadata.commands import AddVoter, Barrier, Command, Envelope, InitCluster
@@ -155,7 +156,7 @@ def check_one_cluster(voters: list[Starter]) -> None:
     for one in voters:
         assert one.directory is not None
         assert one.image.voters[one.broker_id].directory_id == one.directory.directory_id
-        assert one.image.feature_level == 2
+        assert one.image.feature_level == PREVIOUS_LEVEL
         assert {known.broker_id: known.address for known in one.image.voters.values()} == dict(VOTERS)
 
 

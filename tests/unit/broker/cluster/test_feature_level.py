@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import InvalidConfig, UnsupportedFormat
-from millpond.wire.feature_levels import FEATURE_LEVEL, FIRST_RECORDED_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.cluster.feature_level import check_hold, record_before_append
 from millpond_broker.config import load
 from millpond_broker.core.cluster.planner import _raise_feature_level
@@ -51,8 +51,8 @@ def test_no_crash_leaves_a_rise_in_a_directory_that_older_versions_open():
     assert outcomes == {(False, 0), (False, FEATURE_LEVEL), (True, FEATURE_LEVEL)}
 
 
-def test_a_released_level_is_not_recorded():
-    assert crash_during_rise(FIRST_RECORDED_LEVEL - 1, 100, 0) == (True, 0)
+def test_a_level_at_which_no_cluster_serves_is_not_recorded():
+    assert crash_during_rise(PREVIOUS_LEVEL - 1, 100, 0) == (True, 0)
 
 
 @pytest.mark.parametrize("has_journal", [False, True])
@@ -94,7 +94,7 @@ def test_a_hold_names_the_current_level_unless_the_cluster_is_new():
         check_hold(23, 24, may_rise=True)
 
 
-@pytest.mark.parametrize("text", ["true", "0", "1", "23.0", str(FEATURE_LEVEL + 1)])
+@pytest.mark.parametrize("text", ["true", "0", "25", "26.0", str(FEATURE_LEVEL + 1)])
 def test_a_hold_that_is_no_level_is_rejected(text):
     with pytest.raises(InvalidConfig, match=HOLD_VARIABLE):
         load(None, {HOLD_VARIABLE: text}, {"broker.id": "1", "broker.data_dir": "data"})

@@ -1,7 +1,6 @@
 """Rules H9 and C3: what coordinators store about their leader epochs, and how they count on from that."""
 
 from millpond.wire.errors import TransactionAborted
-from millpond.wire.feature_levels import LEADERSHIP_LEVEL
 from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.schemas.events import IdReached
 from millpond_broker.core.schemas.machine import IDS_SKIPPED, SKIPPED_ID_MAX, Register, SchemaMachine
@@ -44,14 +43,6 @@ def test_an_election_in_doubt_still_counts_after_a_later_fail_over():
     transaction = ask(first, r.Take("billing", "one", 60_000, 16))
     later = successor(first, Leadership(epoch=2, loss_epoch=1))
     assert isinstance(ask(later, r.End("billing", "one", transaction, True, 32)), TransactionAborted)
-
-
-def test_only_events_with_an_epoch_need_the_new_feature_level():
-    take = r.Take("billing", "one", 60_000, 16)
-    without = TransactionMachine().decide(take, 0).events
-    with_epoch = TransactionMachine(leadership=lambda: Leadership(epoch=1)).decide(take, 0).events
-    assert TransactionMachine.codec.level_of(without) == 0
-    assert TransactionMachine.codec.level_of(with_epoch) == LEADERSHIP_LEVEL
 
 
 def test_a_snapshot_keeps_the_epochs_of_partitions_also_beside_some_without():

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from random import Random
 from typing import Final, TypeVar
 
-from millpond_broker.core.cluster.planner import plan
+from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond_broker.core.cluster.planner import PlanOptions, plan
 from millpond_broker.core.metadata.apply import Applied, MetadataImage
-from millpond_broker.core.metadata.commands import AllocateProducerIds, ClaimController, Command
+from millpond_broker.core.metadata.commands import (
+    AllocateProducerIds,
+    ClaimController,
+    Command,
+    UnfenceBroker,
+)
 from millpond_broker.core.metadata.outcomes import Ok, ProposeOutcome
 from millpond_broker.metadata.single_voter import SoloMetadataLog, SoloOptions
 from millpond_broker.storage.files import Files
@@ -77,12 +84,23 @@ async def do(log: SoloMetadataLog, command: Command) -> Applied:
     return must(await log.propose(command, TIMEOUT))
 
 
+async def control(log: SoloMetadataLog, *live: int) -> None:
+    """What a controller does while these brokers have sessions."""
+    while commands := plan(log.image, alive(log.image, *live), 0, PlanOptions(lifts=True)):
+        for command in commands:
+            await do(log, command)
+
+
 async def join(log: SoloMetadataLog, start: int = 1) -> MetadataImage:
     """What a broker does at its start number `start`."""
-    await do(log, registration(BROKER, start=start))
     await do(log, ClaimController(BROKER, log.term))
-    for command in plan(log.image, alive(log.image, BROKER), 0):
-        await do(log, command)
+    await control(log)
+    epoch = log.image.brokers[BROKER].epoch if log.image.brokers else 0
+    await do(
+        log, replace(registration(BROKER, start=start), feature_level=FEATURE_LEVEL, previous_epoch=epoch)
+    )
+    await do(log, UnfenceBroker(BROKER, log.image.brokers[BROKER].epoch))
+    await control(log, BROKER)
     return log.image
 
 

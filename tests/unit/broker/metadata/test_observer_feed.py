@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from millpond_broker.peers.replication_messages import Acknowledged, CreditReturned, Pushed
+from millpond_broker.peers.replication_messages import Acknowledgements, Credits, Pushes
 from millpond_broker.replication import follower_stream, leader_stream
 from millpond_broker.storage.log import Log
 from tests.support.fakes.brokers import Brokers, End, brokers
@@ -24,7 +24,7 @@ def said(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     send = End.send
 
     def noting(end: End, message: Any) -> None:
-        messages.extend(map(message.single._make, message.rows) if hasattr(message, "rows") else [message])
+        messages.extend((type(message), row) for row in getattr(message, "rows", ()))
         send(end, message)
 
     monkeypatch.setattr(End, "send", noting)
@@ -50,10 +50,9 @@ async def test_a_partition_that_is_written_to_tells_its_high_watermark_with_the_
         leader = cluster.leader()
         for node in cluster.nodes.values():
             assert node.partition().high_watermark >= (10 if node is leader else 9)
-        sent = Counter(type(message) for message in said)
-        assert all(message.data for message in said if isinstance(message, Pushed))
-        assert sent[Pushed] == 2 * 10
-        assert (sent[CreditReturned], sent[Acknowledged]) == (0, 2 * 10)
+        sent = Counter(kind for kind, _ in said)
+        assert all(row[-1] for kind, row in said if kind is Pushes)
+        assert sent == {Pushes: 2 * 10, Acknowledgements: 2 * 10}
 
 
 async def test_followers_of_a_partition_at_rest_are_told_its_high_watermark_once(said: list[Any]) -> None:
@@ -61,8 +60,8 @@ async def test_followers_of_a_partition_at_rest_are_told_its_high_watermark_once
     async with brokers() as cluster:
         await written_to(cluster, said, 1)
         assert await cluster.settled() == 1
-        bare = [message for message in said if isinstance(message, Pushed) and not message.data]
-        assert sorted(message.push.high_watermark for message in bare) == [1, 1]
+        pushes = [row[2:] for kind, row in said if kind is Pushes]
+        assert [push.high_watermark for push, data in pushes if not data] == [1, 1]
 
 
 async def test_credit_returns_for_dropped_pushes_too(said: list[Any]) -> None:
@@ -74,7 +73,7 @@ async def test_credit_returns_for_dropped_pushes_too(said: list[Any]) -> None:
         node.files.capacity_bytes = node.used_bytes()
         said.clear()
         task = asyncio.ensure_future(cluster.send(b"x" * follower_stream.CREDIT_BYTES))
-        await until(lambda: any(isinstance(message, CreditReturned) for message in said))
+        await until(lambda: any(kind is Credits for kind, _ in said))
         node.files.capacity_bytes = None
         await task
         assert await cluster.settled() == 1

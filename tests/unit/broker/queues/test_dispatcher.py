@@ -11,7 +11,6 @@ import pytest
 
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, CorruptBatch, NotLeader
-from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.queues import available_records
@@ -124,7 +123,6 @@ async def broker():
         None,
         SystemClock(),
         settings=lambda *_: made.settings,
-        level=lambda: FEATURE_LEVEL,
         rates=None,
         count=lambda _: 1,
         has_letters=lambda _: True,

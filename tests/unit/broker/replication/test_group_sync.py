@@ -50,9 +50,15 @@ class Disk:
         return round((loop.time() - began) / SYNC_SECONDS, 1)
 
 
+@pytest.fixture
+def unjournaled(monkeypatch):
+    """Every write is too large for the journal, so that each log has to sync its own file."""
+    monkeypatch.setattr("millpond_broker.storage.log.append.JOURNALED_BYTES_MAX", 0)
+
+
 @asynccontextmanager
-async def slow_disk(level=2):
-    async with brokers(level) as cluster:
+async def slow_disk():
+    async with brokers(FEATURE_LEVEL) as cluster:
         cluster.propose(CreateTopic(TOPIC, "t", 1, 1, (), ((1,),) * PARTITIONS))
         node = cluster.nodes[1]
         await until(lambda: sum(each.leader is not None for each in node.partitions) == PARTITIONS)
@@ -61,13 +67,13 @@ async def slow_disk(level=2):
         yield disk
 
 
-async def test_a_write_takes_one_sync_whatever_other_logs_do():
+async def test_a_write_takes_one_sync_whatever_other_logs_do(unjournaled):
     async with slow_disk() as disk:
         sends = disk.send(0), disk.send(1, after=0.3), disk.send(*range(2, 12), after=0.6)
         assert await asyncio.gather(*sends) == [1, 1, 1]
 
 
-async def test_writes_that_come_during_the_sync_of_their_log_share_the_next():
+async def test_writes_that_come_during_the_sync_of_their_log_share_the_next(unjournaled):
     async with slow_disk() as disk:
         before = disk.rounds
         sends = disk.send(0), disk.send(0, after=0.2), disk.send(0, after=0.5)
@@ -75,14 +81,14 @@ async def test_writes_that_come_during_the_sync_of_their_log_share_the_next():
         assert disk.rounds - before == 2
 
 
-async def test_more_logs_than_threads_share_one_round_and_hold_up_no_other():
+async def test_more_logs_than_threads_share_one_round_and_hold_up_no_other(unjournaled):
     async with slow_disk() as disk:
         before = disk.rounds
         assert await asyncio.gather(disk.send(*range(1, PARTITIONS)), disk.send(0, after=0.5)) == [1, 1]
         assert disk.rounds - before == 2
 
 
-async def test_logs_beyond_all_threads_wait_for_one_round_and_none_is_forgotten():
+async def test_logs_beyond_all_threads_wait_for_one_round_and_none_is_forgotten(unjournaled):
     async with slow_disk() as disk:
         took = await asyncio.gather(*(disk.send(at, after=at / 100) for at in range(PARTITIONS)))
         assert took[: OWN_SYNCS_MAX + 1] == [1] * (OWN_SYNCS_MAX + 1)
@@ -90,7 +96,7 @@ async def test_logs_beyond_all_threads_wait_for_one_round_and_none_is_forgotten(
         assert disk.running_max == OWN_SYNCS_MAX + 1
 
 
-async def test_a_sync_that_hangs_is_seen_although_others_end():
+async def test_a_sync_that_hangs_is_seen_although_others_end(unjournaled):
     async with slow_disk() as disk:
         disk.hanging[disk.rounds] = goes_on = asyncio.Event()
         stuck = asyncio.create_task(disk.send(0))
@@ -102,7 +108,7 @@ async def test_a_sync_that_hangs_is_seen_although_others_end():
 
 
 async def test_small_writes_to_many_logs_take_one_sync_of_one_file_and_a_large_one_holds_up_none():
-    async with slow_disk(FEATURE_LEVEL) as disk:
+    async with slow_disk() as disk:
         await disk.send(*range(PARTITIONS))
         await until(lambda: not any(each.log.postponed.is_due for each in disk.node.partitions))
         await until(lambda: not disk.node.partitions.syncer.journal.has_unlisted_file)
@@ -119,7 +125,7 @@ async def test_small_writes_to_many_logs_take_one_sync_of_one_file_and_a_large_o
 
 
 async def test_the_event_loop_waits_for_syncs_only_while_the_disk_is_fast(monkeypatch):
-    async with slow_disk(FEATURE_LEVEL) as disk:
+    async with slow_disk() as disk:
         calls = disk.node.partitions.syncer._calls
         calls.start = start = Mock(wraps=calls.start)
         for seconds in (0.0005, *[0.6 * SLOW_SECONDS] * 3):

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.feature_levels import REPLICA_FETCH_LEVEL
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication import segment_repairer
+from millpond_broker.replication.metadata_view import MetadataView
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
 
@@ -29,7 +30,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def filled(level: int = REPLICA_FETCH_LEVEL) -> AsyncIterator[Brokers]:
+async def filled(level: int = PREVIOUS_LEVEL) -> AsyncIterator[Brokers]:
     async with brokers(level) as cluster:
         await cluster.create(config=(("segment_bytes", "4096"),))
         for value in VALUES:
@@ -118,34 +119,30 @@ async def test_damage_on_record_is_repaired_after_a_restart_of_all() -> None:
             corrupt(node, offset)
             with suppress(CorruptBatch):
                 node.log().read(offset, 1, len(VALUES))
+            node.log().postponed.catch_up()
         for node in cluster.nodes.values():
             await node.crash()
         for node in cluster.nodes.values():
             await node.up()
+        controller = cluster.tasks.create_task(cluster.control())
         await is_whole_again(cluster)
+        controller.cancel()
 
 
-async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has_not_passed() -> None:
-    async with filled(REPLICA_FETCH_LEVEL - 1) as cluster:
-        leader, follower = cluster.nodes[1], cluster.nodes[3]
-        await cluster.nodes[2].crash()
-        corrupt(leader, 13)
-        corrupt(follower, 1)
-        notice(follower, 1)
-        await until(lambda: cluster.state().is_offline)
-        await follower.partitions.maintain_logs(nothing_needed)
-        assert position_of(follower, VALUES[13], ".aside") is not None
-
-
-async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync() -> None:
-    async with filled(REPLICA_FETCH_LEVEL - 1) as cluster:
+async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync(monkeypatch) -> None:
+    monkeypatch.setattr(MetadataView, "sources_of_batches", lambda *_: [])  # so the follower copies its log
+    async with filled() as cluster:
         follower = cluster.nodes[3]
         corrupt(follower, 1)
         notice(follower, 1)
         await is_whole_again(cluster)
         assert files_of(follower, ".aside")
-        await follower.partitions.maintain_logs(nothing_needed)
-        assert not files_of(follower, ".aside")
+
+        async def are_gone() -> bool:
+            await follower.partitions.maintain_logs(nothing_needed)
+            return not files_of(follower, ".aside")
+
+        await until(are_gone)
 
 
 async def test_the_scrubber_has_damage_repaired_that_nobody_reads() -> None:

@@ -18,7 +18,7 @@ from millpond.wire.errors import (
     RecordTooLarge,
     StorageFull,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, TOPIC_SETTINGS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators import topic as topics
 from millpond_broker.core.backoff import Backoff
@@ -30,6 +30,7 @@ from millpond_broker.core.metadata.commands import (
     RaiseFeatureLevel,
     SetTopicConfig,
 )
+from millpond_broker.core.metadata.stored_levels import TOPIC_SETTINGS_LEVEL
 from millpond_broker.core.schedules import runs
 from millpond_broker.core.schedules.due_index import due_ms_of
 from millpond_broker.core.schedules.messages import decode_message
@@ -391,20 +392,6 @@ async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch
         entries = host.messages.pending.later.head(1000)
         found = host.records(entry.offset for entry in entries)
         assert sorted(decode_message(data).value for data in found.values()) == sorted(kept)
-
-
-@pytest.mark.parametrize(
-    "new",
-    [
-        {"id": "26-12-2026"},
-        {"delay_ms": None, "cron": "@every 10s", "id": "tick"},
-        {"delay_ms": None, "cron": "* * * * *", "timezone": "UTC", "id": "tick", "ttl_ms": 5},
-    ],
-)
-async def test_what_an_older_broker_would_get_wrong_waits_for_the_feature_level(new):
-    async with schedules() as made:
-        with pytest.raises(RefusedMessage, match="once all brokers have been upgraded"):
-            await made.schedule(b"a", **new)
 
 
 @pytest.mark.parametrize("fails_over", [False, True])

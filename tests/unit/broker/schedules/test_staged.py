@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from random import Random
 
 import pytest
 
 from millpond.wire.batch import Producer
-from millpond.wire.errors import BrokerNotReady, ProducerFenced
-from millpond.wire.feature_levels import STAGED_SCHEDULES_LEVEL
+from millpond.wire.errors import ProducerFenced
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.core.metadata.commands import BrokerStart, RaiseFeatureLevel, SetTopicConfig
-from millpond_broker.core.metadata.image import EMPTY
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.schedules import coordinator as coordinators
@@ -33,7 +31,7 @@ async def upgraded(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Schedules]:
     async with schedules() as made:
         image = made.cluster.leader().image
         starts = tuple(BrokerStart(number, broker.epoch) for number, broker in image.brokers.items())
-        for level in range(image.feature_level + 1, STAGED_SCHEDULES_LEVEL + 1):
+        for level in range(image.feature_level + 1, PREVIOUS_LEVEL + 1):
             made.cluster.propose(RaiseFeatureLevel(level, starts))
         made.cluster.propose(SetTopicConfig(TOPIC, (("segment_bytes", str(1 << 15)),), ()))
         await until(lambda: made.cluster.leader().log().options.segment_bytes == 1 << 15)
@@ -139,8 +137,3 @@ async def test_the_log_is_trimmed_up_to_what_is_staged_and_then_beyond(monkeypat
         await made.fail_over()
         assert await waiting(made) == [b"new", b"unnamed"]
         assert await made.cancel(unnamed.id)
-
-
-def test_nothing_is_staged_beside_older_brokers():
-    with pytest.raises(BrokerNotReady, match="upgraded"):
-        coordinators.check_can_stage(replace(EMPTY, feature_level=STAGED_SCHEDULES_LEVEL - 1))

@@ -9,7 +9,7 @@ import pytest
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond.wire.feature_levels import TRANSACTIONS_LEVEL
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond_broker.core.metadata.commands import FenceBroker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.transactions.log import Transaction
@@ -56,7 +56,7 @@ def committed_end(node: Node) -> int:
 
 async def test_a_new_leader_knows_of_a_commit_before_it_says_where_committed_records_end() -> None:
     """Rule 20: the one before may be lost with its marker, after the commit was answered."""
-    async with brokers(TRANSACTIONS_LEVEL) as cluster:
+    async with brokers(PREVIOUS_LEVEL) as cluster:
         await cluster.create()
         await write(cluster)
         before = cluster.leader()
@@ -91,7 +91,7 @@ async def test_a_new_leader_knows_of_a_commit_before_it_says_where_committed_rec
 
 
 async def test_a_transaction_that_is_open_holds_up_nobody_who_asks_where_records_end() -> None:
-    async with brokers(TRANSACTIONS_LEVEL) as cluster:
+    async with brokers(PREVIOUS_LEVEL) as cluster:
         await cluster.create()
         await write(cluster)
         node = cluster.leader()
@@ -119,7 +119,7 @@ async def test_a_transaction_that_is_open_holds_up_nobody_who_asks_where_records
 
 async def test_a_commit_waits_for_all_records_and_for_their_replicas() -> None:
     """Rule 20."""
-    async with brokers(TRANSACTIONS_LEVEL) as cluster:
+    async with brokers(PREVIOUS_LEVEL) as cluster:
         await cluster.create()
         node = cluster.leader()
 
@@ -140,7 +140,7 @@ async def test_a_commit_waits_for_all_records_and_for_their_replicas() -> None:
 
 async def test_a_leader_without_its_lease_aborts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rule 22: its successor may have got the commit, which the coordinator has forgotten since."""
-    async with asyncio.timeout(30), brokers(TRANSACTIONS_LEVEL) as cluster:
+    async with asyncio.timeout(30), brokers(PREVIOUS_LEVEL) as cluster:
         await cluster.create()
         await write(cluster)
         node = cluster.leader()

@@ -27,8 +27,7 @@ DEFAULTS = {
 
 
 def from_kafka(settings):
-    """What is asked of a cluster that has no notes."""
-    return new_topic(dict(settings), 3, 8)
+    return new_topic(dict(settings), 3)
 
 
 def own_settings(config, min_insync=2):
@@ -36,7 +35,7 @@ def own_settings(config, min_insync=2):
 
 
 def changed(config, given, deleted=()):
-    wanted = change_topic(config, given, deleted, 3, 9)
+    wanted = change_topic(config, given, deleted, 3)
     TopicConfig.parse(after := {**config, **wanted.config}).check_together()
     return DEFAULTS | {key: value for key, value in after.items() if key not in wanted.unset}
 
@@ -57,7 +56,7 @@ def test_settings_read_back_as_written_until_another_tool_changes_them():
         "millpond.flush": "commit",
         "millpond.note.owner": "billing, Berlin",
     }
-    wanted = new_topic(written, 3, 9)
+    wanted = new_topic(written, 3)
     config = changed(DEFAULTS | wanted.config, {}) | {"has_grown": "true"}
     assert own_settings(config, wanted.min_insync) == written
     assert own_settings(config | {"compression": "zstd"}, 3) == written | {"compression.type": "zstd"}
@@ -71,7 +70,7 @@ def test_the_longest_lag_takes_effect_once_the_topic_is_compacted():
 
 
 def test_a_topic_that_a_kafka_client_creates_without_settings_has_only_defaults():
-    shown = list(to_kafka(DEFAULTS | new_topic({}, 3, 9).config, 2, 3))
+    shown = list(to_kafka(DEFAULTS | new_topic({}, 3).config, 2, 3))
     assert [setting.name for setting in shown if not setting.is_default] == []
     own = {setting.name.removeprefix(OWN) for setting in shown if setting.name.startswith(OWN)}
     assert {setting.ours for setting in SETTINGS} | own == set(DEFAULTS)
@@ -110,7 +109,7 @@ def test_every_setting_survives_a_copy_by_mirror_maker(key: str, key_hash: str):
     source = DEFAULTS | {"cleanup_policy": "compact", "key_hash": key_hash} | {key: OTHER_VALUES[key]}
     shown = [each for each in to_kafka(source, 2, 3) if not each.is_read_only]
     chosen = {each.name: each.value for each in shown if not each.is_default}
-    copy = DEFAULTS | new_topic(chosen, 3, 9).config
+    copy = DEFAULTS | new_topic(chosen, 3).config
     assert TopicConfig.parse(copy) == TopicConfig.parse(source)
     synced = changed(copy, chosen, [each.name for each in shown if each.is_default])
     assert TopicConfig.parse(synced) == TopicConfig.parse(source)
@@ -155,7 +154,8 @@ def test_what_is_shown_can_be_set_again():
 )
 def test_values_are_those_of_the_cluster(name: str, value: str, ours: dict[str, str]):
     wanted = from_kafka([(name, value)])
-    assert wanted.config == ours
+    translated = {key: each for key, each in wanted.config.items() if not key.startswith("note.")}
+    assert translated == {"key_hash": "murmur2"} | ours
     TopicConfig.parse(wanted.config)
 
 

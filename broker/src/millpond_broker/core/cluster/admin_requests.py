@@ -18,7 +18,6 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import DEBEZIUM_LEVEL
 from millpond.wire.names import check_topic_name
 from millpond_broker.core.cluster.placement import assign
 from millpond_broker.core.cluster.planner import CHANGES_MAX, unclean_leader
@@ -60,7 +59,7 @@ def new_topic(
 
     Raises InvalidTopicName, TopicExists, NotEnoughBrokers, InvalidConfig, InvalidRequest.
     """
-    check_topic_name(name, allows_heartbeats=image.feature_level >= DEBEZIUM_LEVEL)
+    check_topic_name(name)
     if name in image.topic_ids:
         raise TopicExists(topic=name)
     TopicConfig.parse(config, level=image.feature_level)

@@ -12,7 +12,6 @@ from typing import Final
 
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id, no_priorities_if_compacted
 from millpond.wire.errors import InvalidConfig, InvalidRequest
-from millpond.wire.feature_levels import OWNERS_LEVEL
 from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
@@ -69,7 +68,7 @@ def new_companion(
         min_insync=owner.min_insync,
         config=inherited | own_settings,
     )
-    return owned_by(image, command, owner.topic_id)
+    return replace(command, owner_id=owner.topic_id)  # so that it fails if its owner is deleted first
 
 
 def check_no_priorities(image: MetadataImage, topic: TopicImage, config: TopicConfig) -> None:
@@ -84,13 +83,6 @@ def check_no_priorities(image: MetadataImage, topic: TopicImage, config: TopicCo
 def _is_inherited(key: str, own_settings: Container[str]) -> bool:
     """Whether a companion takes this setting from its owner. Each has its own past (rules M6 and 81)."""
     return key not in own_settings and not key.startswith((ORIGIN_NOTE, EARLIER_NOTE))
-
-
-def owned_by(image: MetadataImage, command: CreateTopic, owner_id: bytes) -> CreateTopic:
-    """Make the creation of a companion fail if its owner is deleted first, which would leave it behind."""
-    if image.feature_level < OWNERS_LEVEL:
-        return command
-    return replace(command, owner_id=owner_id)
 
 
 def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.feature_levels import REPLICAS_LEVEL, REPLICATION_LEVEL
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
@@ -138,8 +137,6 @@ def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConf
 
     Once the added replicas are in sync, `min_insync` is raised to a majority.
     """
-    if image.feature_level < REPLICATION_LEVEL:
-        return []
     topic_ids = (*_BY_ID, image.role.staging_id)
     topics = [image.topics[topic_id] for topic_id in topic_ids if topic_id in image.topics]
     commands = [_next_growth_command(image, topic) for topic in topics]
@@ -157,7 +154,6 @@ def _next_growth_command(
         return spread_replicas(image, topic, replicas)
     replicas = min(len(partition.replicas) for partition in topic.partitions)
     majority = replicas // 2 + 1
-    is_due = image.feature_level >= REPLICAS_LEVEL and majority > topic.min_insync
-    if not is_due or any(len(partition.isr) < majority for partition in topic.partitions):
+    if majority <= topic.min_insync or any(len(partition.isr) < majority for partition in topic.partitions):
         return None
     return SetTopicConfig(topic.topic_id, set=(), unset=(), min_insync=majority, replicas=replicas)

@@ -14,11 +14,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeVar
 
 from millpond.wire.feature_levels import (
-    CLOCKS_LEVEL,
-    COMPARISON_LEVEL,
     FEATURE_LEVEL,
-    FIRST_RECORDED_LEVEL,
-    REPLICATION_LEVEL,
+    PREVIOUS_LEVEL,
 )
 from millpond_broker.core.cluster.clocks import agree
 from millpond_broker.core.cluster.comparison import LogReport, can_relieve, is_complete, longest_log
@@ -33,14 +30,12 @@ from millpond_broker.core.metadata.apply import (
 from millpond_broker.core.metadata.brokers import why_not_raise
 from millpond_broker.core.metadata.commands import (
     BrokerStart,
-    ChangePartitions,
     Command,
     Election,
     ElectionKind,
     ElectLeaders,
     FenceBroker,
     FinishReassignments,
-    PartitionChange,
     PartitionSeen,
     RaiseFeatureLevel,
     SetAgreedTime,
@@ -77,6 +72,8 @@ class PlanOptions:
     rebalance_max: int = 500
     """How many leaderships may move at a time only for balance, since each move interrupts producers for a
     moment."""
+    lifts: bool = False
+    """Whether this broker has started on data from before the previous release (rule 74)."""
 
 
 def plan(
@@ -95,10 +92,8 @@ def plan(
     options = options or PlanOptions()
     if image.cluster_id is None:
         return []
-    if image.feature_level < REPLICATION_LEVEL:
-        alive = frozenset(member for member in live if _is_running(image, member))
-        changes = list(_level_1_elections(image, alive))
-        return [*_raise_feature_level(image, live), *map(ChangePartitions, _chunks(changes))]
+    if options.lifts and image.feature_level < PREVIOUS_LEVEL:
+        return _lift(image)
     unfences = _plan_unfencing(image, live, now_ms, options)
     if broker_changes := [*_plan_fencing(image, live), *unfences, *_plan_stops(image)]:
         return broker_changes
@@ -134,9 +129,18 @@ def _raise_feature_level(image: MetadataImage, live: Mapping[int, BrokerSession]
     if level > FEATURE_LEVEL or why_not_raise(image, command):
         return []
     # A voter that is down would not record the level, and may return with an older version (rule 74).
-    if level >= FIRST_RECORDED_LEVEL and image.voters.keys() - {each.broker_id for each in supporters}:
+    if image.voters.keys() - {each.broker_id for each in supporters}:
         return []
     return [command]
+
+
+def _lift(image: MetadataImage) -> list[Command]:
+    """Raise older metadata to the latest level, without waiting for any broker. Those of older versions
+    cannot connect to this one.
+    """
+    epochs = dict.fromkeys(image.voters, 0) | {key: broker.epoch for key, broker in image.brokers.items()}
+    everybody = tuple(BrokerStart(*each) for each in sorted(epochs.items()))
+    return [RaiseFeatureLevel(level + 1, everybody) for level in range(image.feature_level, FEATURE_LEVEL)]
 
 
 def _plan_fencing(image: MetadataImage, live: Mapping[int, BrokerSession]) -> list[Command]:
@@ -312,15 +316,11 @@ def _may_finish(image: MetadataImage, topic: TopicImage, partition: PartitionIma
 
 def _brokers_with_wrong_clocks(inputs: _PlanInput) -> set[int]:
     """Return the brokers with wrong clocks, which lead only if no other replica is in sync (rule 45)."""
-    if inputs.image.feature_level < CLOCKS_LEVEL:
-        return set()
     return {key for key, session in inputs.live.items() if session.clock is not None and session.clock.is_off}
 
 
 def _brokers_with_slow_disks(inputs: _PlanInput) -> set[int]:
     """Return the brokers with slow disks, which lead only if no healthy replica is in sync (rule 54)."""
-    if inputs.image.feature_level < CLOCKS_LEVEL:  # RELIEVING elections need this level
-        return set()
     return {key for key, session in inputs.live.items() if session.is_slow}
 
 
@@ -352,7 +352,7 @@ def _choose_relief(inputs: _PlanInput, topic: TopicImage, number: int) -> _Choic
 
     current = reach_of(partition.leader)
     needed = max(2, topic.min_insync_of(len(partition.replicas)))
-    if current.members >= needed or inputs.image.feature_level < COMPARISON_LEVEL:
+    if current.members >= needed:
         return None
     better = [member for member in present if reach_of(member) > current]
 
@@ -563,52 +563,3 @@ def _members_that_lost_everything(partition: PartitionImage) -> frozenset[int]:
 
 
 # --- partitions of a cluster of level 1 ------------------------------------------------------------------
-
-
-def _level_1_elections(image: MetadataImage, alive: frozenset[int]) -> Iterator[PartitionChange]:
-    for topic in image.topics.values():
-        for number, partition in enumerate(topic.partitions):
-            if partition.leader is not None:
-                continue
-            if max(partition.leader_epoch, partition.partition_epoch) >= EPOCH_MAX:
-                continue
-            change = plan_level_1_election(topic, number, partition, alive)
-            if change is not None:
-                yield change
-
-
-def plan_level_1_election(
-    topic: TopicImage, number: int, partition: PartitionImage, alive: frozenset[int]
-) -> PartitionChange | None:
-    """Return the change that elects a leader at feature level 1, or None if no live replica has all
-    acknowledged records (rule 14).
-
-    The leader is the first live member of the ISR, in the order of the replicas. Without an ISR, it is the
-    first live member of the ELR, and becomes the new ISR.
-    """
-    candidates = partition.isr or partition.elr
-    leader = next((member for member in partition.replicas if member in candidates and member in alive), None)
-    if leader is None:
-        return None
-    isr = partition.isr or (leader,)
-    elr = partition.elr
-    if not partition.isr:
-        # The ELR depends on the effective minimum ISR (rule 13).
-        if min(topic.min_insync, len(partition.replicas)) <= 1:
-            elr = ()
-        else:
-            elr = tuple(member for member in elr if member != leader)
-    return PartitionChange(
-        topic_id=topic.topic_id,
-        partition=number,
-        leader=leader,
-        leader_epoch=partition.leader_epoch + 1,
-        isr=isr,
-        elr=elr,
-        partition_epoch_seen=partition.partition_epoch,
-    )
-
-
-def _is_running(image: MetadataImage, broker_id: int) -> bool:
-    broker = image.brokers.get(broker_id)
-    return broker is not None and broker.state is BrokerState.RUNNING

@@ -16,7 +16,6 @@ import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from millpond.wire.feature_levels import CLOCKS_LEVEL
 from millpond_broker.core.cluster.clocks import (
     FLOOR_STEP_MS,
     SKEW_MS_MAX,
@@ -128,7 +127,7 @@ class BrokerSession:
 
 
 def time_of(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> ClusterTime | None:
-    """Return the cluster's time at `now_ms`. None without reports of clocks, or below CLOCKS_LEVEL."""
+    """Return the cluster's time at `now_ms`. None without reports of clocks."""
     reports = _clock_reports(live, image, now_ms)
     if not reports:
         return None
@@ -146,8 +145,6 @@ def time_to_store(live: Mapping[int, BrokerSession], image: MetadataImage, now_m
 
 
 def _clock_reports(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> list[ClockReport]:
-    if image.feature_level < CLOCKS_LEVEL:
-        return []
     return [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
 
 

@@ -10,7 +10,6 @@ from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from millpond.wire.feature_levels import POWER_LOSS_LEVEL
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.cluster.surviving_logs import Choice
 from millpond_broker.core.metadata.commands import ID_BYTES, Voter
@@ -87,7 +86,6 @@ def taken_over(
         leader_epoch = latest_epoch + EPOCHS_SKIPPED
         first_epoch = leader_epoch + 1  # that of the election after this broker has registered
         recovering_epoch = None if has_all_records else first_epoch
-        unverified_epoch = first_epoch if image.feature_level >= POWER_LOSS_LEVEL else None
         return PartitionImage(
             leader=None,
             leader_epoch=leader_epoch,
@@ -97,7 +95,7 @@ def taken_over(
             elr=(me,),
             last_leader=me,
             recovering_epoch=recovering_epoch,
-            unverified_epoch=unverified_epoch,
+            unverified_epoch=first_epoch,
         )
 
     topics = {}

@@ -11,21 +11,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.feature_levels import (
-    GROUP_BEGINNINGS_LEVEL,
-    GROUP_NAMES_LEVEL,
-    LONG_NOTES_LEVEL,
-    MEMBER_HOSTS_LEVEL,
-    PATTERNS_LEVEL,
-    TRANSACTIONS_LEVEL,
-)
-from millpond.wire.names import is_plain_name
-from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.coordination import EventCodec
 
 AS_KNOWN: Final = -1
 """A metadata version older than any real one. In `Joined`, it means "keep the pattern's known topics"."""
-SHORT_NOTE_CHARACTERS_MAX: Final = 256
-"""The longest note below LONG_NOTES_LEVEL."""
 
 
 class GroupCreated(NamedTuple):
@@ -183,17 +172,6 @@ class EpochReached(NamedTuple):
     epoch: int
 
 
-def _level_of_fields(event: Event) -> int:
-    """Return the feature level that an event needs because of its values, or 0."""
-    if isinstance(event, Committed | Staged) and max(map(len, event.notes)) > SHORT_NOTE_CHARACTERS_MAX:
-        return LONG_NOTES_LEVEL
-    if isinstance(event, Joined) and (event.host or event.pid):
-        return MEMBER_HOSTS_LEVEL
-    if isinstance(event, GroupCreated) and not is_plain_name(event.group):
-        return GROUP_NAMES_LEVEL
-    return 0
-
-
 CODEC: Final = EventCodec(
     {
         "group-created": GroupCreated,
@@ -212,12 +190,5 @@ CODEC: Final = EventCodec(
         "counted": Counted,
         "pattern-begun": PatternBegun,
     },
-    {
-        "staged": TRANSACTIONS_LEVEL,
-        "staged-ended": TRANSACTIONS_LEVEL,
-        "counted": GROUP_BEGINNINGS_LEVEL,
-        "pattern-begun": PATTERNS_LEVEL,
-    },
-    _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

@@ -25,22 +25,19 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     The reply is False if the request's metadata are older than the group's. They could lack a topic that
     exists, which would then be taken for deleted (rule G9).
     """
-    name, topics, counts_partitions, remembers_patterns, withholds = request
+    name, topics, withholds = request
     if topics.version < group.metadata_version:
         return Decision(reply=False)
     subscriptions = _subscriptions(group, topics)
     partitions = _partition_counts(subscriptions, topics)
     deleted = [topic_id for topic_id in {**group.positions, **group.counted} if topic_id not in topics.by_id]
-    beginnings: list[Event] = []  # where the group begins in partitions and patterns that are new to it
-    if counts_partitions:
-        read_topic_ids = {**partitions, **group.positions}
-        beginnings += _start_new_partitions(name, group, topics, read_topic_ids)
-    if remembers_patterns:
-        beginnings += [
-            e.PatternBegun(name, pattern)
-            for pattern, matches in group.patterns.items()
-            if pattern not in group.begun and _are_known(matches, topics)
-        ]
+    # Where the group begins in partitions and patterns that are new to it (rule G10).
+    beginnings: list[Event] = [*_start_new_partitions(name, group, topics, {**partitions, **group.positions})]
+    beginnings += [
+        e.PatternBegun(name, pattern)
+        for pattern, matches in group.patterns.items()
+        if pattern not in group.begun and _are_known(matches, topics)
+    ]
     has_news = bool(deleted or beginnings) or withholds or _has_revocation_for_nobody(group)
     may_be_unchanged = group.is_balanced and not has_news
     if may_be_unchanged and _holds_exactly_these_partitions(group, partitions):

@@ -170,10 +170,6 @@ class Rebalance(NamedTuple):
 
     group: str
     topics: Topics
-    counts_partitions: bool = False
-    """Whether the cluster's feature level allows starting the group in new partitions (rule G10)."""
-    remembers_patterns: bool = False
-    """Whether the feature level also allows that for topics that match a pattern later."""
     withholds: bool = False
     """Whether the members are to hold no partitions, because the cluster is not a primary (rule M1)."""
 

@@ -26,24 +26,7 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import (
-    ACCESS_LEVEL,
-    BALANCING_LEVEL,
-    CLOCKS_LEVEL,
-    FEATURE_LEVEL,
-    ISSUERS_LEVEL,
-    KEY_WRITERS_LEVEL,
-    LEAVING_LEVEL,
-    MOVE_THROTTLE_LEVEL,
-    OTHER_KEYS_LEVEL,
-    OWNERS_LEVEL,
-    PROPOSERS_LEVEL,
-    QUEUE_SETTINGS_LEVEL,
-    REPLICAS_LEVEL,
-    REPLICATION_LEVEL,
-    ROLES_LEVEL,
-    TRIMS_LEVEL,
-)
+from millpond.wire.feature_levels import FEATURE_LEVEL, KEY_WRITERS_LEVEL, MOVE_THROTTLE_LEVEL, TRIMS_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -120,6 +103,20 @@ from millpond_broker.core.metadata.image import (
 )
 from millpond_broker.core.metadata.results import Applied, CommandResult, Refused, RefusedItem
 from millpond_broker.core.metadata.snapshot import digest, from_snapshot, to_snapshot
+from millpond_broker.core.metadata.stored_levels import (
+    ACCESS_LEVEL,
+    BALANCING_LEVEL,
+    CLOCKS_LEVEL,
+    ISSUERS_LEVEL,
+    LEAVING_LEVEL,
+    OTHER_KEYS_LEVEL,
+    OWNERS_LEVEL,
+    PROPOSERS_LEVEL,
+    QUEUE_SETTINGS_LEVEL,
+    REPLICAS_LEVEL,
+    REPLICATION_LEVEL,
+    ROLES_LEVEL,
+)
 
 __all__ = [
     "EMPTY",

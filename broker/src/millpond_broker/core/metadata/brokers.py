@@ -11,14 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, InvalidRequest, UnsupportedFormat
-from millpond.wire.feature_levels import (
-    COMPARISON_LEVEL,
-    FEATURE_LEVEL,
-    KEY_WRITERS_LEVEL,
-    MOVE_THROTTLE_LEVEL,
-    POWER_LOSS_LEVEL,
-    REPLICATION_LEVEL,
-)
+from millpond.wire.feature_levels import FEATURE_LEVEL, KEY_WRITERS_LEVEL, MOVE_THROTTLE_LEVEL, STARTS_LEVEL
 from millpond.wire.names import BROKER_ID_MAX
 from millpond_broker.core.metadata.balancing import with_throttles_on_moves
 from millpond_broker.core.metadata.commands import (
@@ -58,6 +51,7 @@ from millpond_broker.core.metadata.partition_transitions import (
 )
 from millpond_broker.core.metadata.replicas import current_incarnation, map_partitions, running
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.stored_levels import COMPARISON_LEVEL, POWER_LOSS_LEVEL, REPLICATION_LEVEL
 from millpond_broker.core.metadata.topic_changes import with_topics
 
 BROKERS_MAX: Final = 1000
@@ -351,8 +345,10 @@ def raise_feature_level(
         if command.level > REPLICATION_LEVEL:  # the same refusal as from versions that do not know the level
             raise UnsupportedFormat(what=f"feature level {command.level} after {image.feature_level}")
         raise InvalidRequest(reason=reason)
+    # Only a broker's own registration can say that it records its starts (rule 83). It may be absent.
+    supported = min(command.level, STARTS_LEVEL - 1)
     brokers = {
-        key: replace(broker, feature_level=max(broker.feature_level, command.level))
+        key: replace(broker, feature_level=max(broker.feature_level, supported))
         for key, broker in image.brokers.items()
     }
     if command.level == KEY_WRITERS_LEVEL:

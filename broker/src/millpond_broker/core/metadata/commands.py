@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.credentials import ScramKeys
-from millpond.wire.feature_levels import FEATURE_LEVEL_FIRST
 from millpond_broker.core.access.credentials import IssuerSettings, Provider
+from millpond_broker.core.metadata.stored_levels import FEATURE_LEVEL_FIRST
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""

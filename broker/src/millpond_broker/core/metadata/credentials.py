@@ -16,12 +16,12 @@ from millpond.wire.credentials import (
     is_token_id,
 )
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.feature_levels import DEVICES_LEVEL, WITHDRAWALS_LEVEL
 from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.metadata.commands import DeleteUser, RevokeToken, SetToken, SetUser
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.stored_levels import DEVICES_LEVEL, WITHDRAWALS_LEVEL
 
 TOKENS_MAX: Final = 20_000
 """The maximum number of tokens, and also of users. Every image holds all of them."""

@@ -12,11 +12,11 @@ from typing import Final
 
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownTopic
-from millpond.wire.feature_levels import COMPACTION_GUARDS_LEVEL
 from millpond.wire.names import check_group_name
 from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.stored_levels import COMPACTION_GUARDS_LEVEL
 from millpond_broker.core.metadata.topic_changes import with_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import (

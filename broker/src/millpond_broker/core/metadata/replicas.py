@@ -21,7 +21,6 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import CLOCKS_LEVEL, COMPARISON_LEVEL, KEPT_ELR_LEVEL
 from millpond_broker.core.metadata.commands import (
     AlterPartitions,
     Election,
@@ -58,6 +57,7 @@ from millpond_broker.core.metadata.partition_transitions import (
     without_isr_member,
 )
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
+from millpond_broker.core.metadata.stored_levels import CLOCKS_LEVEL, COMPARISON_LEVEL, KEPT_ELR_LEVEL
 from millpond_broker.core.metadata.topic_changes import held_by, tally, with_topics
 from millpond_broker.core.metadata.topics import EPOCH_MAX, REPLICAS_MAX
 

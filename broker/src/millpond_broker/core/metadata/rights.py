@@ -5,13 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from millpond.wire.feature_levels import DEVICES_LEVEL, GROUP_NAMES_LEVEL, OWN_RIGHTS_LEVEL, VIEW_LEVEL
 from millpond_broker.core.access import changes
 from millpond_broker.core.access.rules import TENANT, Rights, Rule
 from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, ChangeRules, RuleTexts
 from millpond_broker.core.metadata.credentials import with_withdrawal_recorded
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.stored_levels import (
+    DEVICES_LEVEL,
+    GROUP_NAMES_LEVEL,
+    OWN_RIGHTS_LEVEL,
+    VIEW_LEVEL,
+)
 
 
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:

@@ -18,7 +18,6 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from millpond.wire.errors import ErrorCode
-from millpond.wire.feature_levels import REPLICATION_LEVEL
 from millpond_broker.core.metadata import access
 from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.core.metadata.image import (
@@ -35,6 +34,7 @@ from millpond_broker.core.metadata.image import (
     frozen,
 )
 from millpond_broker.core.metadata.results import Applied, CommandResult, Refused, RefusedItem, Value
+from millpond_broker.core.metadata.stored_levels import REPLICATION_LEVEL
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, changed, to_pairs
 

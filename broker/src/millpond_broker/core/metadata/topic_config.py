@@ -18,21 +18,19 @@ from typing import Any, Final, Literal
 
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.feature_levels import (
+from millpond.wire.feature_levels import DECLARATIONS_LEVEL, FEATURE_LEVEL, KEY_WRITERS_LEVEL
+from millpond.wire.origins import EARLIER_NOTE, NOTE_LENGTH_MAX, NOTES_MAX
+from millpond.wire.partitioner import KEY_HASHES
+from millpond_broker.core.metadata.stored_levels import (
     COMPACTION_GUARDS_LEVEL,
-    DECLARATIONS_LEVEL,
-    FEATURE_LEVEL,
     IDEMPOTENCY_LEVEL,
     KEY_HASH_LEVEL,
-    KEY_WRITERS_LEVEL,
     KEYS_LEVEL,
     REBALANCE_LEVEL,
     RESTORING_LEVEL,
     SCHEMAS_LEVEL,
     TOPIC_SETTINGS_LEVEL,
 )
-from millpond.wire.origins import EARLIER_NOTE, NOTE_LENGTH_MAX, NOTES_MAX
-from millpond.wire.partitioner import KEY_HASHES
 
 _DAY_MS: Final = 24 * 3600 * 1000
 NOTE: Final = "note."

@@ -20,18 +20,9 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import (
-    COMPACTION_GUARDS_LEVEL,
-    COMPARISON_LEVEL,
-    DEBEZIUM_LEVEL,
-    DECLARATIONS_LEVEL,
-    KEY_WRITERS_LEVEL,
-    MOVE_THROTTLE_LEVEL,
-    REPLICATION_LEVEL,
-)
+from millpond.wire.feature_levels import DECLARATIONS_LEVEL, KEY_WRITERS_LEVEL
 from millpond.wire.names import check_topic_name
 from millpond.wire.origins import EARLIER_NOTE
-from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.metadata.commands import (
     ID_BYTES,
     AddPartitions,
@@ -50,6 +41,12 @@ from millpond_broker.core.metadata.key_writers import with_growth, with_writers
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
+from millpond_broker.core.metadata.stored_levels import (
+    COMPACTION_GUARDS_LEVEL,
+    COMPARISON_LEVEL,
+    DEBEZIUM_LEVEL,
+    REPLICATION_LEVEL,
+)
 from millpond_broker.core.metadata.topic_changes import tally, with_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
@@ -171,8 +168,6 @@ def set_topic_config(
         raise InvalidConfig(key="key_hash", reason="cannot change while the topic has a key index")
     if config.cleanup_policy == "delete" and topic.config.cleanup_policy != "delete":
         raise InvalidConfig(key="cleanup_policy", reason="cannot go back to 'delete' once it was another")
-    if image.feature_level >= MOVE_THROTTLE_LEVEL and decode_throttle(config.catch_up_rate):
-        raise InvalidConfig(key="catch_up_rate", reason="no longer holds a throttle; upgrade this client")
     config.check_together()
     if image.feature_level >= COMPACTION_GUARDS_LEVEL:
         check_no_queue(image, topic, config)

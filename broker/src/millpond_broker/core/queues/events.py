@@ -12,15 +12,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.feature_levels import (
-    DEFERRED_LEVEL,
-    HOLDERS_LEVEL,
-    RECEIPTS_LEVEL,
-    SINGLE_MESSAGES_LEVEL,
-    TIME_LIMIT_LEVEL,
-    WAITS_LEVEL,
-)
-from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.coordination import EventCodec
 
 
 class ProgressLoaded(NamedTuple):
@@ -62,7 +54,7 @@ class ProgressChanged(NamedTuple):
     letter_producer: tuple[int, ...] = ()
     """The fields of a `progress.LetterProducer`, or empty if it has not changed.
 
-    These are the producer id for dead letters and the next sequence. From `LETTERS_LEVEL` on, a third item is
+    These are the producer id for dead letters and the next sequence. A third item is
     the size of the next batch, if that has several letters.
     """
 
@@ -182,17 +174,6 @@ class LoadReached(NamedTuple):
     load: int
 
 
-def _level_of_fields(event: Event) -> int:
-    """Return the feature level that an event needs because of its values, or 0."""
-    level = 0
-    if isinstance(event, ProgressMarked):
-        if event.limit_rates:
-            level = DEFERRED_LEVEL
-        if event.first_ms:
-            level = max(level, TIME_LIMIT_LEVEL)
-    return level
-
-
 CODEC: Final = EventCodec(
     {
         "progress-loaded": ProgressLoaded,
@@ -206,14 +187,5 @@ CODEC: Final = EventCodec(
         "progress-deleted": ProgressDeleted,
         "load-reached": LoadReached,
     },
-    levels={
-        "progress-extended": RECEIPTS_LEVEL,
-        "progress-marked": SINGLE_MESSAGES_LEVEL,
-        "progress-moved": DEFERRED_LEVEL,
-        "page-stored": DEFERRED_LEVEL,
-        "holders-listed": HOLDERS_LEVEL,
-        "clock-read": WAITS_LEVEL,
-    },
-    level_of_fields=_level_of_fields,
 )
 """The names of the events are stored, and must not change."""

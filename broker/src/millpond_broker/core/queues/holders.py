@@ -15,8 +15,8 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 ANYBODY: Final = 0
-"""In the list, stands for workers that are not listed: below HOLDERS_LEVEL, or if there are too many. A new
-leader then waits for the whole time.
+"""In the list, stands for workers that are not listed, because there are too many, or an earlier release has
+listed none. A new leader then waits for the whole time.
 """
 HOLDERS_MAX: Final = 10_000
 """The most workers that are listed: as many as a broker has streams by default. Each takes up to 18 bytes."""
@@ -49,8 +49,6 @@ class Holders:
         """The list after the step that is being stored."""
         self._is_anybody = ANYBODY in self._stored
         """Whether the wanted list is only ANYBODY."""
-        self._may_store = not self._is_anybody
-        """Whether the cluster is known to have the feature level for listing workers."""
         self.awaited: Final = set(self._stored)
         """The numbers of the workers of earlier leaders that have not connected yet."""
         self.unlisted: Final[set[str]] = set()
@@ -77,11 +75,8 @@ class Holders:
         self._touched |= self.awaited
         self.awaited.clear()
 
-    def plan(self, workers: Collection[str], *, may_store: bool) -> bool:
-        """Forget the workers that are not among `workers` any more, and return whether the list needs a step.
-
-        `may_store`: whether the cluster has HOLDERS_LEVEL.
-        """
+    def plan(self, workers: Collection[str]) -> bool:
+        """Forget the workers that are no longer among `workers`, and return whether the list needs a step."""
         if len(workers) != len(self._numbers):
             for worker in self._numbers.keys() - workers:
                 number = self._numbers.pop(worker)
@@ -90,7 +85,6 @@ class Holders:
                 if not self._present[number]:
                     del self._present[number]
                 self.unlisted.discard(worker)
-        self._may_store |= may_store
         wanted = self._wanted_of_touched()
         return wanted != self._touched & self._storing
 
@@ -99,7 +93,7 @@ class Holders:
         of these numbers that the wanted list has.
         """
         are_too_many = len(self.awaited) + len(self._numbers) > HOLDERS_MAX
-        is_anybody = not self._may_store or ANYBODY in self.awaited or are_too_many
+        is_anybody = ANYBODY in self.awaited or are_too_many
         if is_anybody != self._is_anybody:  # every entry of the list changes
             self._is_anybody = is_anybody
             self._touched.update(self.awaited, self._present, (ANYBODY,))

@@ -725,9 +725,9 @@ class LeaseTable:
 
     # --- storing ----------------------------------------------------------------------------------------
 
-    def plan_holders(self, *, may_store: bool) -> None:
-        """Request a step if workers have come or gone. `may_store`: whether the cluster has HOLDERS_LEVEL."""
-        if self._holders.plan(self.workers, may_store=may_store):
+    def plan_holders(self) -> None:
+        """Request a step if workers have come or gone."""
+        if self._holders.plan(self.workers):
             self.changes.request_step()
 
     @property

@@ -21,7 +21,6 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
-from millpond.wire.feature_levels import SAVED_WAITS_LEVEL, WAITS_LEVEL
 from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.queues import events as e
@@ -83,7 +82,7 @@ class LoadProgress(NamedTuple):
     """The leader epochs of the leader's log, the current one included, each with its start offset."""
     log_end: int
     wants_truncations: bool = False
-    """Whether the reply is to have `truncations`. It needs `LOSSES_LEVEL`."""
+    """Whether the reply is to have `truncations`."""
 
 
 class Loaded(NamedTuple):
@@ -132,10 +131,9 @@ class ReadProgress(NamedTuple):
 
     key: Key
     only_if_small: bool = False
-    """Whether the reply is None if records are deferred. It needs `DEFERRED_LEVEL`."""
+    """Whether the reply is None if records are deferred."""
     history: History | None = None
-    """The epochs and end of the caller's log. The reply leaves out the records that this log has lost. It
-    needs `LOSSES_LEVEL`.
+    """The epochs and end of the caller's log. The reply leaves out the records that this log has lost.
     """
 
 
@@ -167,13 +165,10 @@ class QueueMachine:
 
     codec = e.CODEC
 
-    def __init__(
-        self, exists: Callable[[str], bool] = lambda _topic_id: True, level: Callable[[], int] = lambda: 0
-    ) -> None:
+    def __init__(self, exists: Callable[[str], bool] = lambda _topic_id: True) -> None:
         """`exists`: whether a topic with that id exists or may exist. The slots of a deleted topic's records
-        do not count. `level`: returns the cluster's feature level.
+        do not count.
         """
-        self._level = level
         self._exists = exists
         self._stored: dict[Key, _StoredProgress] = {}
         self._deleted_load = 0
@@ -277,14 +272,14 @@ class QueueMachine:
         if self._now_ms < stored.clock_ms + CLOCK_STEP_MS:
             return False
         if change.pages:  # only a restore has pages, and their records may wait
-            return self._level() >= WAITS_LEVEL
+            return True
         if not (change.redeliveries or change.moves):
             return False
         due_times = (
             *(entry.due_ms for _, entry in change.redeliveries),
             *(move.due_ms for move in change.moves),
         )
-        return max(due_times) > AT_ONCE_MS and self._level() >= WAITS_LEVEL
+        return max(due_times) > AT_ONCE_MS
 
     def _decide_claims(self, request: StoreProgress, progress: Progress, events: list[Event]) -> Decision:
         """Grant the slots that are free in the whole group once the step's change is applied."""
@@ -371,10 +366,7 @@ class QueueMachine:
             progress.truncate_from(truncated_from)
             # Otherwise later letters would count among those that are on their way (rule 60).
             progress.letter_producer = letter_producer_after_load(stored.progress, progress, ticket=0)
-        clock_ms = 0
-        if self._level() >= SAVED_WAITS_LEVEL:
-            clock_ms = stored.clock_ms
-        return Decision(reply=Loaded(0, progress, clock_ms=clock_ms))
+        return Decision(reply=Loaded(0, progress, clock_ms=stored.clock_ms))
 
     def _decide_delete(self, request: DeleteProgress) -> Decision:
         if any(_belongs_to(key, request.group, request.topic_id) for key in self._stored):

@@ -129,15 +129,6 @@ def group_of(request: Request) -> str:
     return request.group
 
 
-def before_losses_level(request: Request) -> Request:
-    """Return a request without the fields that coordinators below `LOSSES_LEVEL` do not know."""
-    if isinstance(request, LoadProgress):
-        return request._replace(wants_truncations=False)
-    if isinstance(request, ReadProgress):
-        return request._replace(history=None)
-    return request
-
-
 def encode_request(request: Request) -> bytes:
     """Encode a request to the queue coordinator."""
     if isinstance(request, DeleteProgress | AskShare | ClaimName | ReleaseName):

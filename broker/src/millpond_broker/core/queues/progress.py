@@ -43,7 +43,7 @@ class Limit(NamedTuple):
     key: int
     slots: int
     rate: float = 0.0
-    """How many records get a slot each second (rule Q20); 0: any number. A rate needs `DEFERRED_LEVEL`."""
+    """How many records get a slot each second (rule Q20); 0: any number."""
 
 
 class Redelivery(NamedTuple):
@@ -69,8 +69,8 @@ class Redelivery(NamedTuple):
     is_fresh: bool = False
     """Whether it is certain that no handler has begun the record (rule Q15).
 
-    This is stored only for a record that is cancelled, or has a `limit` or a `first_ms`; those fields need
-    `SINGLE_MESSAGES_LEVEL`. For any other record, the next leader takes it as False.
+    This is stored only for a record that is cancelled, or has a `limit` or a `first_ms`. For any other
+    record, the next leader takes it as False.
     """
     is_cancelled: bool = False
     """Whether the record is to be settled as soon as nobody holds it."""
@@ -117,7 +117,7 @@ class LetterProducer(NamedTuple):
     sequence: int
     """The sequence number of the next letter."""
     together: int = 0
-    """How many letters the next batch has; 0: one at a time. More than 0 needs `LETTERS_LEVEL`."""
+    """How many letters the next batch has; 0: one at a time."""
 
 
 class Move(NamedTuple):
@@ -152,7 +152,7 @@ class Change(NamedTuple):
     letter_producer: LetterProducer | None = None
     """How the next dead letter is produced; None: as before."""
     reopened: Sequence[Range] = ()
-    """Settled records to be leased again (rule Q10). This and later fields need `RECEIPTS_LEVEL`."""
+    """Settled records to be leased again (rule Q10)."""
     finished: Sequence[Range] = ()
     """Dead letters that the group has dealt with, which cannot be reopened."""
     expired: int = 0
@@ -168,7 +168,7 @@ class Change(NamedTuple):
     the slot, the token is refunded. Otherwise the claim reports that no worker takes the record.
     """
     moves: Sequence[Move] = ()
-    """Applied in order, and before the other fields. This and the next field need `DEFERRED_LEVEL`."""
+    """Applied in order, and before the other fields."""
     pages: Sequence[Piece] = ()
     """Only in a whole copy of a state: pages of deferred records. The copy lists these records as settled
     first, and the pages turn them into deferred ones.

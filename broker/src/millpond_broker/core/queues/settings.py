@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import is_fair_option
-from millpond.wire.feature_levels import ABANDONED_LEVEL, FAIR_LEVEL, FILTER_LEVEL, TIME_LIMIT_LEVEL
+from millpond.wire.feature_levels import ABANDONED_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
@@ -75,16 +75,16 @@ class QueueSettings:
     since: int = 0
     """The metadata version in which the queue was registered. A recreated queue has a different one."""
     webhook_secret: str = ""
-    """The secret that signs calls of the webhook. The key needs `LETTERS_LEVEL`."""
+    """The secret that signs calls of the webhook."""
     fair: str = ""
     """By what messages take turns (rule Q19): "key", "header:NAME", or "" for no turns.
 
-    A queue cannot also have an order. The key needs `FAIR_LEVEL`.
+    A queue cannot also have an order.
     """
     filter: str = ""
-    """Which messages the queue gets (rule Q21); empty: all. The key needs `FILTER_LEVEL`."""
+    """Which messages the queue gets (rule Q21); empty: all."""
     give_up_after_ms: int | None = None
-    """A failure is final this long after the first delivery (rule Q5). The key needs `TIME_LIMIT_LEVEL`."""
+    """A failure is final this long after the first delivery (rule Q5)."""
 
 
 DEFAULTS: Final = QueueSettings()
@@ -346,12 +346,16 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "abandoned": _Setting("is_abandoned", _parse_flag, _format_flag, level=ABANDONED_LEVEL),
     "since": _Setting("since", _integer_parser(0, (1 << 64) - 1)),
     "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
-    "fair": _Setting("fair", _parse_fair, level=FAIR_LEVEL),
-    "filter": _Setting("filter", _parse_filter, level=FILTER_LEVEL),
-    "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms"), level=TIME_LIMIT_LEVEL),
+    "fair": _Setting("fair", _parse_fair),
+    "filter": _Setting("filter", _parse_filter),
+    "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms")),
 }
 """The settings, by the key used in commands, snapshots and errors."""
-_GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret" and not level_of(key))
+_GUESSED: Final = tuple(
+    key
+    for key in _SETTINGS
+    if key not in ("webhook_secret", "fair", "filter", "give_up_after") and not level_of(key)
+)
 """The keys suggested for an unknown one. Brokers of all versions have to refuse it with the same words."""
 SECRETS: Final = ("webhook_secret",)
 """Keys whose values are never shown."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.feature_levels import GIVING_UP_LEVEL, STAGED_SCHEDULES_LEVEL
 from millpond_broker.core.coordination import Event, EventCodec
 from millpond_broker.core.schedules.messages import MESSAGE
 
@@ -67,7 +66,7 @@ class Cancelling(NamedTuple):
     topic_id: str
     id: str
     owner: str = ""
-    """If the message has a different owner at commit time, it is kept. Needs `OWN_RIGHTS_LEVEL`."""
+    """If the message has a different owner at commit time, it is kept."""
 
 
 class Released(NamedTuple):
@@ -108,11 +107,6 @@ CODEC: Final = ScheduleCodec(
         "cancelling": Cancelling,
         "released": Released,
         "loss-accepted": LossAccepted,
-    },
-    {
-        "cancelling": STAGED_SCHEDULES_LEVEL,
-        "released": STAGED_SCHEDULES_LEVEL,
-        "loss-accepted": GIVING_UP_LEVEL,
     },
 )
 """The names of the events are stored in the log, and must not change."""

@@ -68,7 +68,7 @@ class Message(NamedTuple):
     owner: str = ""
     """The principal that scheduled the message. Empty if unknown, and then any writer may cancel it."""
     delayed_at_ms: int = 0
-    """When the delay of a delayed message began; 0 for other messages. It needs `WAITS_LEVEL` (rule S5)."""
+    """When the delay of a delayed message began; 0 for other messages. See rule S5."""
 
     @property
     def size_bytes(self) -> int:

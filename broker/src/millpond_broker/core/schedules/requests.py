@@ -7,14 +7,11 @@ from typing import Final, NamedTuple
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.cron import next_run
 from millpond.wire.errors import InvalidRequest, RecordTooLarge
-from millpond.wire.feature_levels import INTERVALS_LEVEL
 from millpond.wire.needs import Need
 from millpond.wire.schedules import (
     AHEAD_MS_MAX,
     ID_BYTES_MAX,
     YEAR_MS,
-    confuses_older_brokers,
-    interval_ms_of,
     made_id,
 )
 from millpond_broker.core.access.changes import SUBJECT_CHARACTERS_MAX
@@ -106,15 +103,6 @@ def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_byt
     if largest.size_bytes > limit:
         raise RecordTooLarge(size_bytes=largest.size_bytes, limit_bytes=limit)
     return message
-
-
-def check_supported_by_all_brokers(message: Message, feature_level: int) -> None:
-    """Raise InvalidRequest for a message that an older broker would mishandle if it took over."""
-    if feature_level < INTERVALS_LEVEL and (
-        message.ttl_ms or interval_ms_of(message.cron) is not None or confuses_older_brokers(message.id)
-    ):
-        what = "intervals, a ttl for cron schedules and ids of three numbers"
-        raise InvalidRequest(reason=f"{what} work once all brokers have been upgraded")
 
 
 def _check_id(chosen: str) -> None:

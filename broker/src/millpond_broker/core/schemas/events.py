@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.feature_levels import LEADERSHIP_LEVEL, SCHEMAS_LEVEL
-from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.coordination import EventCodec
 
 
 class SchemaAdded(NamedTuple):
@@ -58,12 +57,7 @@ class IdReached(NamedTuple):
 
     id: int
     loss_epoch: int = 0
-    """The latest `Leadership.loss_epoch` for which ids were skipped (rule C3). Needs `LEADERSHIP_LEVEL`."""
-
-
-def _level_of_fields(event: Event) -> int:
-    has_epoch = isinstance(event, IdReached) and event.loss_epoch > 0
-    return LEADERSHIP_LEVEL if has_epoch else 0
+    """The latest `Leadership.loss_epoch` for which ids were skipped (rule C3)."""
 
 
 CODEC: Final = EventCodec(
@@ -74,12 +68,5 @@ CODEC: Final = EventCodec(
         "settings-changed": SettingsChanged,
         "id-reached": IdReached,
     },
-    levels={
-        "schema-added": SCHEMAS_LEVEL,
-        "version-added": SCHEMAS_LEVEL,
-        "versions-deleted": SCHEMAS_LEVEL,
-        "settings-changed": SCHEMAS_LEVEL,
-    },
-    level_of_fields=_level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

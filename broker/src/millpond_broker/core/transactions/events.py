@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.feature_levels import DELEGATION_LEVEL, LEADERSHIP_LEVEL, POWER_LOSS_LEVEL
-from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.coordination import EventCodec
 
 
 class Taken(NamedTuple):
@@ -28,7 +27,7 @@ class Taken(NamedTuple):
     address: str
     at_ms: int
     leader_epoch: int = 0
-    """The epoch of the coordinator that has granted the claim (rule H9). Needs `LEADERSHIP_LEVEL`."""
+    """The epoch of the coordinator that has granted the claim (rule H9)."""
 
 
 class Delegated(NamedTuple):
@@ -128,11 +127,6 @@ class AskedInVain(NamedTuple):
     epoch: int
 
 
-def _level_of_fields(event: Event) -> int:
-    has_leader_epoch = isinstance(event, Taken) and event.leader_epoch > 0
-    return LEADERSHIP_LEVEL if has_leader_epoch else 0
-
-
 CODEC: Final = EventCodec(
     {
         "taken": Taken,
@@ -145,7 +139,5 @@ CODEC: Final = EventCodec(
         "added": Added,
         "relies": Relies,
     },
-    {"delegated": DELEGATION_LEVEL, "added": DELEGATION_LEVEL, "relies": POWER_LOSS_LEVEL},
-    _level_of_fields,
 )
 """The names of the events are stored in the log, and must not change."""

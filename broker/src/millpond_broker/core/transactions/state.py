@@ -69,9 +69,7 @@ class Contents(NamedTuple):
     metadata_version: int = 0
     began_ms: int = 0
     relies_on: tuple[Reliance, ...] = ()
-    """The partitions whose losses would affect the transaction. Those added below `POWER_LOSS_LEVEL` are
-    missing.
-    """
+    """The partitions whose losses would affect the transaction."""
 
     @property
     def is_open(self) -> bool:

@@ -161,7 +161,7 @@ class Dial:
         me = self._me
         opener = Opener(
             self._secret,
-            PeerIdentity(me.broker_id, me.directory_id, me.cluster_id),
+            PeerIdentity(me.broker_id, me.directory_id, me.cluster_id, me.peer_level_min),
             wanted=self._wanted,
             role=self._kind.role,
             nonce=os.urandom(NONCE_BYTES),

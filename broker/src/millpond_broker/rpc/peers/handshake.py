@@ -24,6 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.names import BROKER_ID_MAX
 from millpond.wire.text_files import mark_of, text_of
 from millpond_broker.peers.voter_port import PeerIdentity
@@ -120,12 +121,19 @@ class _Side:
     how earlier versions read it.
     """
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, secret: bytes, identity: PeerIdentity) -> None:
+        self._peer_level_min = identity.peer_level_min
         text = text_of(secret, "ignore").removesuffix("\n").encode() if mark_of(secret) else b""
         self._secrets = (secret, text) if len(text) >= SECRET_BYTES_MIN else (secret,)
         self._secret = secret
         self._hello: pb.PeerHello | None = None
         self._challenge: pb.PeerChallenge | None = None
+
+    def _check_level(self, peer: pb.PeerName) -> None:
+        if peer.feature_level < self._peer_level_min:
+            raise LinkRefused(
+                Reason.VERSION, f"broker {peer.broker_id} runs a release that is too old; stop and upgrade it"
+            )
 
     def _choose_secret(self, mac: bytes, label: bytes) -> bool:
         """Go on with the form of the secret with which the peer has made this MAC. Return whether any form
@@ -158,7 +166,7 @@ class Opener(_Side):
         wants_direct: bool = False,
     ) -> None:
         assert len(nonce) == NONCE_BYTES
-        super().__init__(secret)
+        super().__init__(secret, identity)
         self._hello: pb.PeerHello = pb.PeerHello(
             version=VERSION,
             role=role,
@@ -177,6 +185,7 @@ class Opener(_Side):
         _check_kind(answer, "challenge")
         server = _decode_identity(answer.challenge.server, self._hello.role)
         _check_nonce(answer.challenge.nonce)
+        self._check_level(answer.challenge.server)
         if server.broker_id != self._hello.wanted_broker_id:
             wanted = self._hello.wanted_broker_id
             raise LinkRefused(Reason.WRONG_PEER, f"broker {server.broker_id} answers there, not {wanted}")
@@ -234,7 +243,7 @@ class Server(_Side):
         incarnation: bytes = b"",
     ) -> None:
         assert len(nonce) == NONCE_BYTES
-        super().__init__(secret)
+        super().__init__(secret, identity)
         self._role = role
         self._challenge: pb.PeerChallenge = pb.PeerChallenge(
             server=_encode_identity(identity, role, incarnation), nonce=nonce
@@ -253,6 +262,7 @@ class Server(_Side):
             raise LinkRefused(Reason.ROLE, f"role {hello.role} is not {self._role}")
         opener = _decode_identity(hello.opener, self._role)
         _check_nonce(hello.nonce)
+        self._check_level(hello.opener)
         if hello.wanted_broker_id != own:
             raise LinkRefused(Reason.WRONG_PEER, f"this is broker {own}, not {hello.wanted_broker_id}")
         if opener.broker_id == own:
@@ -348,6 +358,7 @@ def _encode_identity(identity: PeerIdentity, role: pb.PeerRole, incarnation: byt
         directory_id=identity.directory_id,
         cluster_id=identity.cluster_id,
         incarnation=incarnation,
+        feature_level=FEATURE_LEVEL,
     )
 
 

@@ -15,25 +15,20 @@ from google.protobuf.message import DecodeError, Message
 
 from millpond_broker.core.metadata.commands import ID_BYTES
 from millpond_broker.core.replication.messages import (
-    Acknowledgement,
     Answer,
     Diverging,
     FencedLeaderEpoch,
     FetchPosition,
     OutOfRange,
-    Push,
     Serving,
     UnknownLeaderEpoch,
 )
 from millpond_broker.peers.replication_messages import (
-    Acknowledged,
     Answered,
-    CreditReturned,
     FetchPositionMessage,
     FromFollower,
     FromLeader,
     Hello,
-    Pushed,
     Rows,
 )
 from millpond_broker.rpc.peers.frames import PeerEnvelope
@@ -47,16 +42,8 @@ class Kind:
     """The encoding of one kind of message: its field in the oneof, and both conversions."""
 
     field: str
-    encode: Callable[[Any, Any], None]
-    """Takes the message and that field of the protobuf message, and fills the field."""
+    encode: Callable[[Any], Message]
     decode: Callable[[Any], FromFollower | FromLeader]
-
-
-def _copied(build: Callable[[Any], Message]) -> Callable[[Any, Message], None]:
-    """Return an encoder that builds a protobuf message and copies it into its field. That is for rare
-    messages: pushes and acknowledgements fill their field in place, which takes half the time.
-    """
-    return lambda message, into: into.CopyFrom(build(message))
 
 
 def _encode_session(m: FetchPositionMessage | Answered, leader_epoch: int, session: int) -> pb.ReplicaSession:
@@ -102,97 +89,27 @@ def _decode_fetch_position(m: pb.ReplicaStatement) -> FetchPositionMessage:
     return FetchPositionMessage(_checked_topic_id(m.session.topic_id), m.session.partition, report)
 
 
-def _encode_acknowledged(m: Acknowledged, into: pb.ReplicaAcknowledgement) -> None:
-    a = m.acknowledgement
-    s = into.session
-    s.topic_id = m.topic_id
-    s.partition = m.partition
-    s.leader_epoch = a.leader_epoch
-    s.session = a.session
-    into.log_end = a.log_end
-    into.durable_end = a.durable_end
-    into.log_start = a.log_start
-    if a.leaves or a.confirmation:  # rarely set, and each assignment takes time
-        into.leaves = a.leaves
-        into.confirmation = a.confirmation
-
-
-def _decode_acknowledged(m: pb.ReplicaAcknowledgement) -> Acknowledged:
-    s = m.session
-    acknowledgement = Acknowledgement(
-        s.leader_epoch, s.session, m.log_end, m.durable_end, m.log_start, m.leaves, m.confirmation
-    )
-    return Acknowledged(_checked_topic_id(s.topic_id), s.partition, acknowledgement)
-
-
 def _wrap_answer(s: pb.ReplicaSession, answer: Answer) -> Answered:
     return Answered(_checked_topic_id(s.topic_id), s.partition, answer)
-
-
-def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> None:
-    p = m.push
-    s = into.session
-    s.topic_id = m.topic_id
-    s.partition = m.partition
-    s.leader_epoch = p.leader_epoch
-    s.session = p.session
-    into.from_offset = p.from_offset
-    into.high_watermark = p.high_watermark
-    into.log_start = p.log_start
-    into.settled_below = p.settled_below
-    if p.confirmation or p.cleaned_to:
-        into.confirmation = p.confirmation
-        into.cleaned_to = p.cleaned_to
-    if p.compacted_to is not None:
-        into.compacted_to = p.compacted_to
-
-
-def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
-    s = m.session
-    push = Push(
-        s.leader_epoch,
-        s.session,
-        m.from_offset,
-        m.high_watermark,
-        m.log_start,
-        m.settled_below,
-        m.confirmation,
-        m.cleaned_to,
-        m.compacted_to if m.HasField("compacted_to") else None,
-    )
-    return Pushed(_checked_topic_id(s.topic_id), s.partition, push, data)
 
 
 KINDS: Final[dict[type, Kind]] = {
     Hello: Kind(
         "hello",
-        _copied(
-            lambda m: pb.ReplicaHello(broker_id=m.broker_id, broker_epoch=m.broker_epoch, number=m.number)
-        ),
+        lambda m: pb.ReplicaHello(broker_id=m.broker_id, broker_epoch=m.broker_epoch, number=m.number),
         lambda m: Hello(m.broker_id, m.broker_epoch, m.number),
     ),
-    FetchPositionMessage: Kind("stated", _copied(_encode_fetch_position), _decode_fetch_position),
-    Acknowledged: Kind("acknowledged", _encode_acknowledged, _decode_acknowledged),
-    CreditReturned: Kind(
-        "taken",
-        _copied(
-            lambda m: pb.ReplicaTaken(topic_id=m.topic_id, partition=m.partition, size_bytes=m.size_bytes)
-        ),
-        lambda m: CreditReturned(_checked_topic_id(m.topic_id), m.partition, m.size_bytes),
-    ),
-    Pushed: Kind("pushed", _encode_pushed, _decode_pushed),
+    FetchPositionMessage: Kind("stated", _encode_fetch_position, _decode_fetch_position),
     # An `Answered` is encoded by the type of its answer.
     Serving: Kind(
         "serving",
-        _copied(
-            lambda m: pb.ReplicaServing(
-                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-                from_offset=m.answer.from_offset,
-                high_watermark=m.answer.high_watermark,
-                has_keys=m.answer.has_keys,
-                has_producers=m.answer.has_producers,
-                log_start=m.answer.log_start,
-            )
+        lambda m: pb.ReplicaServing(
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+            from_offset=m.answer.from_offset,
+            high_watermark=m.answer.high_watermark,
+            has_keys=m.answer.has_keys,
+            has_producers=m.answer.has_producers,
+            log_start=m.answer.log_start,
         ),
         lambda m: _wrap_answer(
             m.session,
@@ -209,12 +126,10 @@ KINDS: Final[dict[type, Kind]] = {
     ),
     Diverging: Kind(
         "diverging",
-        _copied(
-            lambda m: pb.ReplicaDiverging(
-                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-                epoch=m.answer.epoch,
-                end=m.answer.end,
-            )
+        lambda m: pb.ReplicaDiverging(
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+            epoch=m.answer.epoch,
+            end=m.answer.end,
         ),
         lambda m: _wrap_answer(
             m.session, Diverging(m.session.leader_epoch, m.session.session, m.epoch, m.end)
@@ -222,13 +137,11 @@ KINDS: Final[dict[type, Kind]] = {
     ),
     OutOfRange: Kind(
         "out_of_range",
-        _copied(
-            lambda m: pb.ReplicaOutOfRange(
-                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-                log_start=m.answer.log_start,
-                log_end=m.answer.log_end,
-                starts_at=m.answer.starts_at,
-            )
+        lambda m: pb.ReplicaOutOfRange(
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+            log_start=m.answer.log_start,
+            log_end=m.answer.log_end,
+            starts_at=m.answer.starts_at,
         ),
         lambda m: _wrap_answer(
             m.session,
@@ -237,11 +150,9 @@ KINDS: Final[dict[type, Kind]] = {
     ),
     FencedLeaderEpoch: Kind(
         "fenced",
-        _copied(
-            lambda m: pb.ReplicaFenced(
-                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-                current_epoch=m.answer.current_epoch,
-            )
+        lambda m: pb.ReplicaFenced(
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+            current_epoch=m.answer.current_epoch,
         ),
         lambda m: _wrap_answer(
             m.session, FencedLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
@@ -249,11 +160,9 @@ KINDS: Final[dict[type, Kind]] = {
     ),
     UnknownLeaderEpoch: Kind(
         "unknown_epoch",
-        _copied(
-            lambda m: pb.ReplicaUnknownEpoch(
-                session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
-                current_epoch=m.answer.current_epoch,
-            )
+        lambda m: pb.ReplicaUnknownEpoch(
+            session=_encode_session(m, m.answer.leader_epoch, m.answer.session),
+            current_epoch=m.answer.current_epoch,
         ),
         lambda m: _wrap_answer(
             m.session, UnknownLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
@@ -271,8 +180,8 @@ def encode(message: FromFollower | FromLeader) -> PeerEnvelope:
         return pack_rows(message)
     kind = KINDS[type(message.answer) if type(message) is Answered else type(message)]
     head = pb.ReplicationMessage()
-    kind.encode(message, getattr(head, kind.field))
-    return head.SerializeToString(), message.data if type(message) is Pushed else b""
+    getattr(head, kind.field).CopyFrom(kind.encode(message))
+    return head.SerializeToString(), b""
 
 
 def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
@@ -286,8 +195,6 @@ def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
     field = message.WhichOneof("kind")
     if field is None:
         raise LinkRefused(Reason.MALFORMED, "a replication message of an unknown kind")
-    if field == "pushed":
-        return _decode_pushed(message.pushed, body)
     if body:
         raise LinkRefused(Reason.MALFORMED, f"{len(body)} bytes after a message without a body")
     return _BY_FIELD[field].decode(getattr(message, field))

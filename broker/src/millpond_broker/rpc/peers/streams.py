@@ -278,7 +278,7 @@ class GrpcPeerStreams:
             me = self._me()
             server = Server(
                 self._secret,
-                PeerIdentity(me.broker_id, me.directory_id, me.cluster_id),
+                PeerIdentity(me.broker_id, me.directory_id, me.cluster_id, me.peer_level_min),
                 role=STREAM_KINDS[purpose].role,
                 nonce=os.urandom(NONCE_BYTES),
                 incarnation=me.incarnation,

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
 
-from millpond.errors import MillpondError
 from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.groups.all_groups import AllGroups, groups_of
 from millpond_gateway.kafka.groups.members import Code, Join, JoinResult, Protocol, Sync, SyncResult
@@ -17,7 +16,6 @@ from millpond_gateway.kafka.handlers.metadata import address_of
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
-from millpond_gateway.kafka.transactions.older_gateways import announce_client, required_gateway
 
 GROUP = 0
 TRANSACTION = 1
@@ -36,11 +34,6 @@ async def find_coordinator(call: KafkaCall) -> Any:
     # The owners may still change, so the client has to ask again.
     if code is NONE and call.gateway.peers.is_discovering:
         code = ErrorCode.coordinator_not_available
-    elif kind == TRANSACTION:
-        try:
-            await announce_client(call)
-        except MillpondError:
-            code = ErrorCode.coordinator_not_available
     found: list[dict[str, Any]] = []
     for key in keys:
         if code is not NONE:
@@ -60,7 +53,7 @@ def _coordinator_of(call: KafkaCall, kind: int, key: str) -> Peer:
     those the choice only spreads the load.
     """
     if kind == TRANSACTION:
-        return required_gateway(call) or call.gateway.peers.owner_of("transaction", key)
+        return call.gateway.peers.owner_of("transaction", key)
     return call.gateway.peers.owner_of("group", key)
 
 

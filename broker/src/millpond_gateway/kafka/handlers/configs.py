@@ -183,7 +183,7 @@ async def _apply_operations(
         else:
             given[name] = value if operation == SET else _apply_list_operation(topic, operation, name, value)
     client = await call.caller.cluster.client()
-    wanted = change_topic(topic.config, given, deleted, topic.replicas, view_of(client).feature_level)
+    wanted = change_topic(topic.config, given, deleted, topic.replicas)
     if any(wanted) and not call.request.validate_only:
         await client.admin.alter_topic(topic.name, **wanted._asdict(), timeout=TIMEOUT_SECONDS)
 

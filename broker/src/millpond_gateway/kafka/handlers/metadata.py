@@ -28,7 +28,6 @@ from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.refused_topics import RefusedTopics
-from millpond_gateway.kafka.transactions.older_gateways import required_gateway
 
 FIND_SECONDS: Final = 5.0
 """How long to ask for topics that are not known yet."""
@@ -190,7 +189,7 @@ async def _find_or_create_topic(
     view = view_of(client)
     if await call.gateway.part(RefusedTopics).is_refused(view.full_name(name)):
         raise UnknownTopic(topic=name)
-    config = new_topic({}, 1, view.feature_level).config
+    config = new_topic({}, 1).config
     await client.admin.create_topic(name, config=config, exist_ok="unchecked", timeout=FIND_SECONDS)
     _log.info("topic %s was created because a Kafka client asked for it", name)
     return await find_topic(client, name, FIND_SECONDS)
@@ -203,8 +202,6 @@ def replica_gateways(call: KafkaCall, view: ClusterView, topic: str, partition: 
     gives a changelog as many replicas as it sees in the input topic. Their racks matter too, because Java's
     client reads only from gateways in this list.
     """
-    if (required := required_gateway(call)) is not None:
-        return [required] * len(partition.target)
     racks = [view.brokers[broker].rack if broker in view.brokers else "" for broker in partition.target]
     return call.gateway.peers.replicas_of(topic, partition.partition, racks)
 

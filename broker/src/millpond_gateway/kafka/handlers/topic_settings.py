@@ -21,7 +21,6 @@ from typing import Final, NamedTuple
 
 from millpond.errors import InvalidConfig
 from millpond.gateways import ORIGIN_NOTE
-from millpond.wire.feature_levels import NOTES_LEVEL
 
 UNLIMITED: Final = (1 << 63) - 1
 """Kafka's value for "no limit", where the cluster has -1."""
@@ -281,16 +280,15 @@ has no effect.
 """
 
 
-def new_topic(given: Mapping[str, str], replicas: int, level: int) -> TopicChange:
-    """Translate the settings of a new topic for a cluster of this feature level. Raises InvalidConfig."""
-    wanted = change_topic({}, given, (), replicas, level)
-    if level >= NOTES_LEVEL:
-        wanted.config.setdefault("key_hash", KEY_HASH)
+def new_topic(given: Mapping[str, str], replicas: int) -> TopicChange:
+    """Translate the settings of a new topic. Raises InvalidConfig."""
+    wanted = change_topic({}, given, (), replicas)
+    wanted.config.setdefault("key_hash", KEY_HASH)
     return wanted
 
 
 def change_topic(
-    config: Mapping[str, str], given: Mapping[str, str], deleted: Iterable[str], replicas: int, level: int
+    config: Mapping[str, str], given: Mapping[str, str], deleted: Iterable[str], replicas: int
 ) -> TopicChange:
     """Translate a change of the topic that has `config`. Raises InvalidConfig with Kafka's name of the
     setting.
@@ -305,7 +303,7 @@ def change_topic(
     for name, text in given.items():
         value = _normalize_value(name, text)
         put |= _translate(name, value, replicas)
-        if level >= NOTES_LEVEL and not name.startswith(OWN + NOTE):
+        if not name.startswith(OWN + NOTE):
             put[WRITTEN + name] = value
     if MIN_INSYNC in put:
         min_insync = int(put.pop(MIN_INSYNC))
@@ -473,7 +471,7 @@ _OWN_DEFAULTS: Final = MappingProxyType(
 that the SDK creates has another `key_hash`.
 """
 _TEMPORARY: Final = frozenset({"catch_up_rate", "restoring"})
-"""Settings that a topic has during a rebalance or a restore. They are not copied with it."""
+"""Settings that concern only the cluster that has the topic. They are not copied with it."""
 
 
 def majority_of(replicas: int) -> int:

@@ -138,7 +138,7 @@ async def _create_topic(call: KafkaCall, topic: Any) -> Any:
             raise InvalidConfig(key=config.name, reason="has no value")
     is_default = topic.replication_factor == DEFAULT
     replicas = default_replicas(len(view.brokers)) if is_default else topic.replication_factor
-    settings = new_topic({each.name: each.value for each in topic.configs}, replicas, view.feature_level)
+    settings = new_topic({each.name: each.value for each in topic.configs}, replicas)
     if call.request.validate_only:
         if topic.name in view.topics:
             raise Refused(ErrorCode.topic_already_exists, "the topic already exists")

@@ -19,7 +19,6 @@ from millpond.errors import MillpondError
 from millpond.gateways import DelegatedTransaction, TopicView, TransactionName, delegated_transactions
 from millpond_gateway.kafka.calls import Caller, KafkaCall
 from millpond_gateway.kafka.transactions.errors import produce_code
-from millpond_gateway.kafka.transactions.older_gateways import is_misrouted
 
 RECENT_PARTITIONS_MAX: Final = 256
 """How many partitions are remembered for a connection. Asking about more of them would cost more than it
@@ -134,8 +133,6 @@ class RequestTransactions:
             return Refusal(
                 ErrorCode.transactional_id_authorization_failed, "the request has no transactional id"
             )
-        if is_misrouted(self._call):
-            return Refusal(ErrorCode.not_leader_or_follower, "another gateway has this client's transactions")
         partitions = {
             (topic.topic_id, partition.index): topic
             for topic, wanted in zip(self._topics, request.topic_data, strict=True)

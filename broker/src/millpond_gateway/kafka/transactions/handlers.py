@@ -27,7 +27,6 @@ from millpond_gateway.kafka.transactions.listing import (
     describe_transactions,
     list_transactions,
 )
-from millpond_gateway.kafka.transactions.older_gateways import announce_transaction, is_misrouted
 
 PRODUCER_ID_BITS: Final = 62
 """The size of random producer ids. Larger ids belong to idempotency keys."""
@@ -76,8 +75,6 @@ async def _take_transactional_id(
         return ErrorCode.invalid_request, NO_IDENTITY
     if not 0 < timeout_ms <= TIMEOUT_MS_MAX:
         return ErrorCode.invalid_transaction_timeout, NO_IDENTITY
-    if is_misrouted(call):
-        return ErrorCode.not_coordinator, NO_IDENTITY
     try:
         return NONE, await delegated_transactions(await call.caller.cluster.client()).take(
             request.transactional_id, max(timeout_ms, TIMEOUT_MS_MIN), None if before.epoch < 0 else before
@@ -116,8 +113,6 @@ async def add_partitions(call: KafkaCall) -> Any:
     }
     if unknown:  # all partitions are added or none, as in Kafka
         code = ErrorCode.operation_not_attempted
-    elif is_misrouted(call):
-        code = ErrorCode.not_coordinator
     else:
         partitions = [(known[key.topic], key.partition) for key in wanted]
         try:
@@ -155,15 +150,7 @@ async def add_offsets(call: KafkaCall) -> Any:
     identity = _identity_of(call.request)
     try:
         transactions = delegated_transactions(await call.caller.cluster.client())
-        if is_misrouted(call):
-            code = ErrorCode.not_coordinator
-        elif call.gateway.peers.is_discovering:
-            # An older gateway may be alive that this one has not heard yet. It would not be told this
-            # transaction's name, and would use that of the previous transaction.
-            code = ErrorCode.coordinator_load_in_progress
-        else:
-            found = await transactions.add(request.transactional_id, identity, groups=[request.group_id])
-            await announce_transaction(call, identity, found.name)
+        await transactions.add(request.transactional_id, identity, groups=[request.group_id])
     except MillpondError as error:
         code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
     return call.types.AddOffsetsToTxnResponse(throttle_time=NO_TIME, error_code=code)
@@ -183,8 +170,6 @@ async def _handle_end(call: KafkaCall) -> Any:
         await transactions.end(request.transactional_id, identity, commit=request.committed)
     except MillpondError as error:
         code = coordinator_code(error, identity, knows_fenced=call.version >= FENCED_VERSION)
-        if code is ErrorCode.unknown_producer_id and is_misrouted(call):
-            code = ErrorCode.not_coordinator  # the older gateway that has the transaction may commit it
     return call.types.EndTxnResponse(throttle_time=NO_TIME, error_code=code)
 
 

@@ -18,7 +18,6 @@ import msgspec
 from millpond.admin.queues import QueueListing
 from millpond.errors import Forbidden, InvalidConfig, MillpondError, UnknownTopic
 from millpond.gateways import QUEUE_SETTINGS, view_of
-from millpond.wire.feature_levels import TIME_LIMIT_LEVEL
 from millpond_gateway.mqtt.queues.catalog import RETRY_SECONDS, Catalog
 from millpond_gateway.mqtt.queues.names import (
     DEFAULT_GROUP,
@@ -118,7 +117,6 @@ class QueueAdmin:
                 if error.key != "order":
                     raise
                 # The chosen order conflicts with the cluster's default of fair turns, and the order wins.
-                # `fair` is sent only now, because older brokers would refuse that setting.
                 made = await admin.alter_queue(topic, group, **wanted | {"fair": None})
         except Forbidden:  # the cluster then creates the group for its first worker, with default settings
             return "none"
@@ -188,8 +186,7 @@ class QueueAdmin:
         topic = topic_of(parse_queue_name(queue))
         flat = flattened(changes, DEFAULTS)
         first = {"partitions": 1} if flat.get("order") == "strict" else {}
-        if await self._has_time_limits():
-            flat = with_time_limit(flat, DEFAULTS)
+        flat = with_time_limit(flat, DEFAULTS)
         settings = with_changes(DEFAULTS, first | flat)
         await self._check_dead_letter_topic(topic, settings)
         making = self._making.setdefault(topic, _Creation())
@@ -234,7 +231,7 @@ class QueueAdmin:
         groups = await (await self._cluster.client()).admin.list_queues(topic)
         before = await self._catalog.settings_of(topic)
         changes = flattened(changes, before or DEFAULTS)
-        if "total_timeout" in changes and await self._has_time_limits():
+        if "total_timeout" in changes:
             # Older gateways stored `total_timeout` without setting the time limit `give_up_after`. A client
             # that only repeats the stored value must not be refused for lacking the right to add that limit.
             is_repeated = before is not None and before.total_timeout == changes["total_timeout"]
@@ -242,10 +239,6 @@ class QueueAdmin:
                 await self._change(topic, with_time_limit(changes, before or DEFAULTS), groups, before)
                 return
         await self._change(topic, changes, groups, before)
-
-    async def _has_time_limits(self) -> bool:
-        """Whether all brokers know `give_up_after`."""
-        return view_of(await self._cluster.client()).feature_level >= TIME_LIMIT_LEVEL
 
     async def _change(
         self, topic: str, changes: dict[str, Any], groups: Sequence[QueueListing], before: Settings | None

@@ -11,8 +11,6 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from millpond.wire.feature_levels import FAIR_BROKERS_LEVEL
-
 BATCH_BYTES_MIN: Final = 256 << 10
 BATCH_BYTES_MAX: Final = 768 << 10
 """Larger batches are no faster, and this stays below the default limits of Kafka's clients, about 1 MB."""
@@ -30,8 +28,6 @@ class BatchSize:
     def __init__(self, fixed_bytes: int | None, buffer_bytes: int) -> None:
         self.size_bytes = self._bytes_min = fixed_bytes or BATCH_BYTES_MIN
         self._bytes_max = fixed_bytes or min(BATCH_BYTES_MAX, buffer_bytes // BUFFERED_BATCHES_MIN)
-        self.feature_level = 0
-        """The cluster's."""
         self._bytes_per_second = 0.0
         self._measured_at = -math.inf
 
@@ -41,7 +37,4 @@ class BatchSize:
         self._bytes_per_second += size_bytes / AVERAGE_SECONDS
         self._measured_at = now
         wanted_bytes = int(self._bytes_per_second * BATCH_SECONDS)
-        if wanted_bytes <= self._bytes_min or self.feature_level < FAIR_BROKERS_LEVEL:
-            self.size_bytes = self._bytes_min
-        else:
-            self.size_bytes = max(self._bytes_min, min(wanted_bytes, self._bytes_max))
+        self.size_bytes = max(self._bytes_min, min(wanted_bytes, self._bytes_max))

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Limit, Message, Verdict
 from millpond.wire.errors import InvalidRequest, LeaseLost
-from millpond.wire.feature_levels import RATES_LEVEL, SLOTS_LEVEL
 from millpond.wire.ranges import OffsetSet, Range
 
 if TYPE_CHECKING:
@@ -70,8 +69,6 @@ class Inbox:
         """Whether `hurry` was called since messages were collected last."""
         self.group = ""
         """The queue that the messages are from."""
-        self.feature_level: Callable[[], int] = lambda: SLOTS_LEVEL
-        """Returns the feature level of the cluster."""
 
     def wake(self) -> None:
         """Signal that there is something to send, unless that has already been signalled."""
@@ -173,19 +170,13 @@ class Lease:
         """Whether the message is a redriven dead letter."""
         return self.partition.is_redriven
 
-    def slot_key(self, has_rate: bool = False, /) -> int | None:
+    def slot_key(self) -> int | None:
         """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
         if self.partition.order is not None:
             raise InvalidRequest(
                 reason="a queue with an order has no slots: parked messages would be overtaken"
             )
-        if self.slot is not None:
-            return self.slot
-        if self._inbox.feature_level() < SLOTS_LEVEL:
-            raise InvalidRequest(reason="slots are available once all brokers have been upgraded")
-        if has_rate and self._inbox.feature_level() < RATES_LEVEL:
-            raise InvalidRequest(reason="rates by key are available once all brokers have been upgraded")
-        return None
+        return self.slot
 
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the messages under an earlier lease, or a later one."""

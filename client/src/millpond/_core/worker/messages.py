@@ -75,7 +75,7 @@ class Holder(Protocol):
     def is_redriven(self) -> bool:
         """Whether the message is a redriven dead letter."""
 
-    def slot_key(self, has_rate: bool = False, /) -> int | None:
+    def slot_key(self) -> int | None:
         """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
 
     def may_have_run(self) -> bool:
@@ -116,7 +116,7 @@ class LocalHolder:
         self.failures = failures
         self.is_last = is_last
 
-    def slot_key(self, _has_rate: bool = False, /) -> int | None:
+    def slot_key(self) -> int | None:
         """Return ANY_KEY: no other message competes for slots."""
         return ANY_KEY
 
@@ -289,7 +289,7 @@ class Message(Record[K, V], Generic[K, V]):
         """Return True if the lease came with the wanted slot. Otherwise have the broker park the message."""
         if self.granted is not None and self.granted.rate != wanted.rate:
             raise InvalidRequest(reason="a message can ask only once: use take_token(rate, key, limit=...)")
-        leased_slot = self.lease.slot_key(wanted.rate > 0)
+        leased_slot = self.lease.slot_key()
         if leased_slot in (slot_name(wanted.key, wanted.rate), ANY_KEY):
             self.granted = wanted
             return True

@@ -22,7 +22,6 @@ from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ready import Now, lease_of
 from millpond._core.worker.tier import HUNGRY_SECONDS, REFILL, Leased, Request, Stream, Tier
-from millpond.wire.feature_levels import BYTES_LEVEL
 from millpond.wire.ranges import ranges_of
 from millpond.wire.turns import STARVATION_SECONDS
 
@@ -198,19 +197,6 @@ class Prefetcher:
         self.has_suspects = self.has_suspects or bool(stream.tier.suspects)
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.tier)
-            return
-        # An older broker may send its whole credit, however large the messages are. Cancel the rest.
-        may_overflow = stream.credit and self._may_ignore_byte_credit
-        if may_overflow and stream.tier.ready.size_bytes() > READY_BYTES_MAX:
-            stream.tier.revoke()
-            self.inbox.hurry()
-
-    @property
-    def _may_ignore_byte_credit(self) -> bool:
-        """Whether some brokers may be too old for a credit in bytes, so that the worker bounds
-        memory itself.
-        """
-        return self.inbox.feature_level() < BYTES_LEVEL
 
     @property
     def ahead_max(self) -> int:
@@ -408,9 +394,6 @@ class Prefetcher:
         credit_bytes = min(READY_BYTES_MAX, CREDIT_BYTES // max(1, stream_count))
         if ready_bytes >= READY_BYTES_MAX and tier.ready.count:
             room = 0
-        elif room * tier.message_bytes > credit_bytes and self._may_ignore_byte_credit:
-            # Convert the credit in bytes to messages, by the size of the latest ones.
-            room = max(1, credit_bytes // tier.message_bytes)
         return tier.request(stream, room, credit_bytes, now)
 
     def hurry(self) -> None:

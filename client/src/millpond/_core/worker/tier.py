@@ -331,8 +331,6 @@ class Tier:
         """Whether some partition has an order: that of the worker, or that of its queue."""
         self.is_fair = False
         """Whether some partition takes fair turns."""
-        self.message_bytes = 0
-        """The mean memory of a record in the batches that came last."""
         self.released = 0
         """How many of `taken` were released, and reached no handler."""
         self.served = 0
@@ -713,7 +711,7 @@ class Tier:
             if order == "key" and reading.decode_key is not None:
                 for raw in _decode_batch(partition, batch, RAW):
                     partition.keys.update(zip(raw.offsets, raw.keys, strict=True))
-        self.message_bytes = partition.message_bytes = size_bytes // max(1, records)
+        partition.message_bytes = size_bytes // max(1, records)
         return batches
 
     # --- what becomes of messages ---------------------------------------------------------------------

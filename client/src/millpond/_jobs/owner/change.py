@@ -77,9 +77,6 @@ class Partition(Protocol):
     def home(self) -> str:
         """Tells this state topic from a restored copy of it."""
 
-    def packs_histories(self) -> bool:
-        """Whether every broker that may lead the partition can read the forms of a small history."""
-
     def value_bytes_max(self) -> int:
         """How large arguments, signals and messages may be."""
 

@@ -170,10 +170,8 @@ class Steps:
         self.exists = self._stored is not None
         if self._stored is not None:
             self.head = _decode_head(self._stored)
-        elif change.partition.packs_histories():
-            self.head = Head(job, parts={})
         else:
-            self.head = Head(job)
+            self.head = Head(job, parts={})
 
     @classmethod
     def of(cls, change: Change, status: Status) -> Steps:

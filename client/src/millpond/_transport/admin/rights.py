@@ -6,8 +6,7 @@ A change returns once the running brokers have it, or after a short wait for tho
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
@@ -16,7 +15,6 @@ from millpond._transport.admin.metadata import wait_for_all_brokers
 from millpond._transport.connection import Connection
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
-from millpond.wire.feature_levels import VIEW_LEVEL
 
 RIGHTS: Final = pb.DESCRIPTOR.services_by_name["RightsService"]
 
@@ -59,20 +57,6 @@ def rule_of(subject: str, operation: str, resource: str) -> Rule:
     return Rule(subject, operation, kind, name)
 
 
-@contextmanager
-def explaining_view(feature_level: int, operations: Iterable[str]) -> Iterator[None]:
-    """Reword an InvalidRequest in the block if the cluster is too old for the right `view`. Older brokers
-    only say that the operation is unknown.
-    """
-    try:
-        yield
-    except InvalidRequest:
-        if feature_level < VIEW_LEVEL and "view" in operations:
-            reason = "the right to view is available once all brokers have been upgraded"
-            raise InvalidRequest(reason=reason) from None
-        raise
-
-
 async def change_rules(
     connection: Connection, deadline: Deadline, *, added: Iterable[Rule] = (), removed: Iterable[Rule] = ()
 ) -> list[str]:
@@ -80,8 +64,7 @@ async def change_rules(
     request = pb.ChangeRulesRequest(
         added=map(_rule_to_message, added), removed=map(_rule_to_message, removed)
     )
-    with explaining_view(connection.view.feature_level, (rule.operation for rule in request.added)):
-        return await _apply_change(connection, "ChangeRules", request, deadline)
+    return await _apply_change(connection, "ChangeRules", request, deadline)
 
 
 async def change_members(
@@ -198,8 +181,7 @@ async def test_access(connection: Connection, rule: Rule, deadline: Deadline) ->
     request = pb.TestAccessRequest(
         principal=rule.subject, operation=rule.operation, kind=rule.kind, name=rule.name
     )
-    with explaining_view(connection.view.feature_level, [rule.operation]):
-        answer: pb.TestAccessResponse = await connection.call_any(RIGHTS, "TestAccess", request, deadline)
+    answer: pb.TestAccessResponse = await connection.call_any(RIGHTS, "TestAccess", request, deadline)
     return Tested(
         answer.allowed,
         _rule_from_message(answer.rule) if answer.HasField("rule") else None,

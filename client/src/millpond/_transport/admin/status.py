@@ -16,7 +16,7 @@ from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import ReportedMetadata, is_behind, newest
 from millpond._transport.channel import NOTHING
 from millpond._transport.connection import DESCRIBE_SECONDS, Connection
-from millpond._transport.convert import broker_of, feature_level_of, topic_of
+from millpond._transport.convert import broker_of, topic_of
 from millpond._transport.watch import METADATA
 from millpond.v1.metadata_pb2 import Broker, ClusterMetadata, DescribeRequest
 from millpond.wire.errors import (
@@ -108,7 +108,7 @@ async def survey(
             for key, answer in responses.items()
             if (listed := (*answer.troubles, *answer.warnings, *answer.notices))
         },
-        feature_level_of(metadata) or None,
+        metadata.current_feature_level or None,
         tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),
     )
 

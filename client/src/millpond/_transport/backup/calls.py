@@ -78,7 +78,7 @@ class Stored(NamedTuple):
 
 
 async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
-    """Read topics, queues and rights. Raises UnsupportedFormat if brokers are of an earlier version."""
+    """Read topics, queues and rights."""
     try:
         found: pb.StoredMetadata = await connection.call_any(
             BACKUP,
@@ -209,9 +209,7 @@ async def read_progress(
 async def has_arrived(
     connection: Connection, key: TopicPartition, producer_id: int, sequence: int, deadline: Deadline | None
 ) -> bool:
-    """Whether a partition has committed a batch that a broker was producing to it. Raises UnknownTopic, and
-    UnsupportedFormat if its leader is of an earlier version.
-    """
+    """Whether a partition has committed a batch that a broker was producing to it. Raises UnknownTopic."""
     topic_id = topic_of(connection, key.topic).topic_id
     request = pb.SentBatch(
         topic_id=topic_id, partition=key.partition, producer_id=producer_id, sequence=sequence
@@ -249,7 +247,7 @@ async def read_stamps(connection: Connection, outage: Outage, name: str) -> dict
 
 
 async def subjects_with_settings(connection: Connection) -> list[str]:
-    """The subjects that have settings of their own. Brokers of earlier versions name none."""
+    """The subjects that have settings of their own."""
     found = await ask_registry(
         connection, "DescribeSettings", {"with_subjects": True}, connection.deadline(None)
     )

@@ -15,7 +15,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.producer.transactional import TRANSACTIONS_TOPIC
 from millpond._transport.retry import is_transient
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
@@ -29,13 +29,12 @@ BUSY_MAX: Final = 4
 
 
 class Hold(enum.Enum):
-    """Whether a read lay between two commits, or two batches of scheduled messages: KEPT if so, BROKEN if
-    every attempt failed, and UNSUPPORTED if some brokers are too old to hold them.
+    """Whether a read lay between two commits, or two batches of scheduled messages: KEPT if so, and BROKEN
+    if every attempt failed.
     """
 
     KEPT = enum.auto()
     BROKEN = enum.auto()
-    UNSUPPORTED = enum.auto()
 
 
 class CommitsSeen:
@@ -99,7 +98,7 @@ async def between_commits(
             return found, Hold.KEPT
         if not seconds:
             busy = _few_busy(before, after)
-    return await read(), Hold.UNSUPPORTED if coordinators.are_too_old else Hold.BROKEN
+    return await read(), Hold.BROKEN
 
 
 def _few_busy(before: Sequence[object], after: Sequence[object] | None) -> list[int]:
@@ -114,7 +113,6 @@ class _Coordinators:
     """All coordinators of transactions."""
 
     def __init__(self, connection: Connection, outage: Outage, topic_ids: Sequence[bytes]) -> None:
-        self.are_too_old = False
         self._connection = connection
         self._outage = outage
         self._topic_ids = topic_ids
@@ -145,11 +143,9 @@ class _Coordinators:
         answers: list[object] = await asyncio.gather(*calls, return_exceptions=True)
         errors = [each for each in answers if isinstance(each, BaseException)]
         for error in errors:
-            if isinstance(error, UnsupportedFormat):
-                self.are_too_old = True
-            elif not (isinstance(error, MillpondError) and is_transient(error)):
+            if not (isinstance(error, MillpondError) and is_transient(error)):
                 raise error
-            elif timeout is None:
+            if timeout is None:
                 self._outage.note_error(error)
         return None if errors else dict(zip(numbers, answers, strict=True))
 

@@ -17,7 +17,7 @@ from millpond._transport.backup.outage import Outage
 from millpond._transport.connection import Connection
 from millpond._transport.retry import is_transient
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.errors import MillpondError, UnknownTopic, UnsupportedFormat
+from millpond.wire.errors import MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -59,8 +59,6 @@ async def while_nothing_is_due(
             keeps_holding = has_arrivals and attempts < ATTEMPTS
         finally:
             after = [] if keeps_holding else await coordinators.hold(0.0)
-        if coordinators.are_too_old and not keeps_holding:
-            return found, Hold.UNSUPPORTED
         have_all_answered = None not in (*before, *after)
         if have_all_answered and not has_arrivals and _counts(before) == _counts(after):
             return found, Hold.KEPT
@@ -79,7 +77,6 @@ class _Coordinators:
     """All coordinators of scheduled messages."""
 
     def __init__(self, connection: Connection) -> None:
-        self.are_too_old = False
         self._connection = connection
         self._holder = random.getrandbits(64)
 
@@ -126,11 +123,9 @@ class _Coordinators:
 
     @contextmanager
     def _unless_unanswered(self) -> Iterator[None]:
-        """Leave the block without an error if a broker is down, or too old for its call."""
+        """Leave the block without an error if a broker is down."""
         try:
             yield
-        except UnsupportedFormat:
-            self.are_too_old = True
         except MillpondError as error:
             if not is_transient(error):
                 raise

@@ -8,13 +8,10 @@ from __future__ import annotations
 from millpond._transport.connection import Connection
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.feature_levels import ROLES_LEVEL
 
 
 async def check_not_standby(connection: Connection) -> None:
     """Raise InvalidRequest if the cluster is a standby."""
-    if connection.view.feature_level < ROLES_LEVEL:
-        return
     service = pb.DESCRIPTOR.services_by_name["BackupService"]
     request = pb.DescribeRoleRequest()
     found: pb.ClusterRole = await connection.call_any(

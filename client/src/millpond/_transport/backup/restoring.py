@@ -24,16 +24,13 @@ from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
-from millpond.wire.feature_levels import CLIENT_ID_LEVEL, ISSUERS_LEVEL
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import MadeId, partition_of
 
 M = TypeVar("M", bound=Message)
 
 PART_LINES: Final = 32
-"""How many lines of a queue's state go into one request. Older brokers need a whole state in one request, but
-theirs have at most four lines.
-"""
+"""How many lines of a queue's state go into one request."""
 BEGINNINGS_MAX: Final = 10
 """The most attempts to restore a queue's state. After a fail-over, it is sent again from its first part."""
 APPEND_SECONDS: Final = 30.0
@@ -164,7 +161,6 @@ def waiting(
     names: Mapping[bytes, str],
     *,
     keeps_missed_runs: bool = False,
-    keeps_generated_ids: bool = True,
 ) -> dict[int, list[schedules_pb2.MessageToSchedule]]:
     """Parse backed-up pages of scheduled messages, each with its partition of `__scheduled`, and group the
     messages by target partition. `topic_ids` and `names` map old topic ids to the new ids and names; messages
@@ -182,8 +178,6 @@ def waiting(
         if message.id:
             partition = partition_of(names[message.topic_id], message.id)  # noqa: PLW2901 - the name may be another
         message.topic_id = topic_ids[message.topic_id]
-        if not keeps_generated_ids:
-            message.generated_id = ""
         # An older backup has no owners. Without this, the principal that restores would become the owner.
         if not message.HasField("owner"):
             message.owner = ""
@@ -301,9 +295,6 @@ async def repeat(
     """Replay a request from a backup, with further `fields`. Returns "", or why it was refused, as for a
     conflict in the cluster.
     """
-    issuer_level = CLIENT_ID_LEVEL if stored.get("match_client_id") else ISSUERS_LEVEL
-    if kind == "issuers" and connection.view.feature_level < issuer_level:
-        return f"issuer {stored['name']} needs newer brokers"
     service, method, message, field = _KINDS[kind]
     if kind == "tokens":
         expires_ms = stored.get("expires_ms")

@@ -46,7 +46,6 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownMember,
     UnknownPartition,
-    UnsupportedFormat,
 )
 from millpond.wire.names import check_consumer_group_name
 from millpond.wire.record import TopicPartition
@@ -264,7 +263,7 @@ class GroupDelegate(Openable):
             answer = await calls.ask_coordinator(
                 self._connection, "CommitUnsubscribed", self.group, request, deadline
             )
-        except (UnknownMember, UnknownPartition, UnsupportedFormat):  # UnsupportedFormat: an older broker
+        except (UnknownMember, UnknownPartition):
             return positions.keys()
         return set(calls.partitions_of(answer.fenced))
 

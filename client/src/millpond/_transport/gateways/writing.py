@@ -56,7 +56,7 @@ class Written(NamedTuple):
     append_time: int | None = None
     """The append time in ms, if the broker has replaced the records' own timestamps with it."""
     log_start: int = -1
-    """The partition's first offset; -1 for acks="none", and from older brokers."""
+    """The partition's first offset; -1 for acks="none"."""
 
 
 class _PendingWrite(NamedTuple):

@@ -88,7 +88,6 @@ class MessageSource:
             keyless_order=options.keyless_order,
         )
         self._prefetcher.inbox.group = options.group
-        self._prefetcher.inbox.feature_level = lambda: connection.view.feature_level
         self._prefetcher.outcomes = connection.telemetry.counters.outcomes
         self.take: Take = partial(self._prefetcher.take, self._loop.time)
         """Return a message if one is ready. This is the hot path."""

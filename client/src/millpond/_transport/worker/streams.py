@@ -44,7 +44,6 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     Unauthenticated,
 )
-from millpond.wire.feature_levels import FAIR_LEVEL
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
@@ -328,8 +327,6 @@ class WorkerStreams:
             _log.warning("a worker of group %r gets no messages: %s; trying again", self._group, reason)
 
     def _why_unfair(self) -> str:
-        if self._worker.fair and self._connection.view.feature_level < FAIR_LEVEL:
-            return "there are no fair turns until all brokers have been upgraded"
         if self._worker.fair and self._prefetcher.is_ordered:
             return "there are no fair turns, because the queue has an order"
         return ""

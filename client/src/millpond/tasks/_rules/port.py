@@ -44,8 +44,6 @@ class QueueConditions(NamedTuple):
     ready: int = 0
     ahead: int | None = None
     """About how many messages begin before this one. None if that is not known, as in a fair queue."""
-    hides_limits: bool = False
-    """Whether a message that waits at its limit looks ready, as with earlier brokers."""
 
 
 class Page(NamedTuple):

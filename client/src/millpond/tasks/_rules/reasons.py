@@ -138,8 +138,6 @@ def _reason_despite_free_worker(call: TaskCall, conditions: QueueConditions, now
         return Reason("limit", f"It is held to a rate of {conditions.rate:g} a second, {ahead}.")
     if call.lane != call.queue:
         return Reason("limit", f"It is held to its task's rate, or waits for a worker, {ahead}.")
-    if conditions.hides_limits:
-        return Reason("turn", "A worker is free, so it is about to begin unless its task is at its limit.")
     if not conditions.ahead and now_ms - call.runnable_ms < HANDOVER_MS:
         return Reason("turn", "It is about to begin.")
     return None

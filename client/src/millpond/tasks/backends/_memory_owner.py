@@ -105,9 +105,6 @@ class MemoryKeys:
         records = [(stored.version, stored.value) for stored in statuses if stored.value is not None]
         return LogSlice(records, self.version, is_last=True)
 
-    def packs_histories(self) -> bool:
-        return True
-
     def value_bytes_max(self) -> int:
         return self._port.value_bytes_max
 

@@ -60,9 +60,7 @@ from millpond.wire.errors import (
     PartialDelivery,
     UnknownGroup,
     UnknownTopic,
-    UnsupportedFormat,
 )
-from millpond.wire.feature_levels import LARGE_VALUES_LEVEL, OUTPUT_LEVEL, PARKED_LEVEL, STEPS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
@@ -199,8 +197,6 @@ class ClusterPort(RealPort):
         """Make the cluster take the app's `value_bytes_max`. Raises UnsupportedFormat and InvalidConfig."""
         if not self._sizes.is_raised:
             return
-        if self._connection.view.feature_level < LARGE_VALUES_LEVEL:
-            await self._wait_for_level(LARGE_VALUES_LEVEL, "App(value_bytes_max=…)")
         await self._sizes.raise_in_topics()
 
     async def _allow(self, values: Iterable[bytes]) -> None:
@@ -427,7 +423,6 @@ class ClusterPort(RealPort):
             rate=next((term.rate for term in terms if term.rate), None),
             ready=queue.ready,
             ahead=ahead,
-            hides_limits=connection.view.feature_level < PARKED_LEVEL,
         )
 
     # --- keys -------------------------------------------------------------------------------------------
@@ -455,10 +450,6 @@ class ClusterPort(RealPort):
         command because a lane's topic is missing, this creates the topic, and asks again.
         """
         connection = self._client.connection
-        if connection.view.feature_level < STEPS_LEVEL:
-            await self._wait_for_level(STEPS_LEVEL, "anything beyond enqueueing and finishing a plain job")
-        if connection.view.feature_level < OUTPUT_LEVEL and any(_is_emit(command) for _, command in commands):
-            await self._wait_for_level(OUTPUT_LEVEL, "the output of a job")
         if self._sizes.is_raised:
             await self._allow(command for _, command in commands)
         for lane in list(self._half_made):
@@ -477,17 +468,6 @@ class ClusterPort(RealPort):
             asking = partial(ask, [commands[at] for at in missing])
             for at, answer in zip(missing, await self._creating(None, asking), strict=True):
                 answers[at] = answer
-
-    async def _wait_for_level(self, level: int, feature: str) -> None:
-        """Wait for a feature level, which rises some seconds after the last broker was upgraded. Raises
-        UnsupportedFormat if it does not.
-        """
-        connection = self._client.connection
-        try:
-            await connection.until(lambda view: view.feature_level >= level, connection.deadline(None), "")
-        except OperationTimeout:
-            what = f"{feature} needs newer brokers: upgrade all of them first"
-            raise UnsupportedFormat(what=what) from None
 
     async def _create_for_owner(self, full_name: str) -> None:
         """Create the topic that an owner has missed: that of a lane, or one of its priority topics."""
@@ -582,10 +562,6 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
         for partition, settled in answers.items()
         for offset, never_ran in settled.items()
     }
-
-
-def _is_emit(command: bytes) -> bool:
-    return command.startswith(b'{"command":"emit"')
 
 
 def _unknown_topic_in(answer: bytes) -> str | None:

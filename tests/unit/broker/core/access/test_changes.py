@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from millpond.wire.errors import ErrorCode
-from millpond.wire.feature_levels import ACCESS_LEVEL, OWN_RIGHTS_LEVEL
 from millpond_broker.core.access.rules import Kind, Operation, Permissions, Resource, decide_access, tenant_of
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
@@ -15,6 +14,7 @@ from millpond_broker.core.metadata.commands import (
     ChangeRules,
     RaiseFeatureLevel,
 )
+from millpond_broker.core.metadata.stored_levels import ACCESS_LEVEL, OWN_RIGHTS_LEVEL
 from tests.support.builders.metadata import Cluster, cluster
 
 READ = ("alice", "read", "topic", "orders*")

@@ -2,7 +2,6 @@
 
 import pytest
 
-from millpond.wire.feature_levels import CLOCKS_LEVEL
 from millpond_broker.core.cluster.clocks import (
     FLOOR_STEP_MS,
     JUMP_HOLD_MS,
@@ -16,6 +15,7 @@ from millpond_broker.core.cluster.clocks import (
 from millpond_broker.core.cluster.sessions import BrokerSession, time_to_store
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.snapshot import from_snapshot, to_snapshot
+from millpond_broker.core.metadata.stored_levels import CLOCKS_LEVEL
 
 NOW, WEEK = 1_800_000_000_000, 7 * 86_400_000
 
@@ -72,7 +72,6 @@ def test_only_a_majority_of_clocks_that_have_not_jumped_sets_the_floor(reports, 
 @pytest.mark.parametrize(
     ("level", "stored_ms", "expected"),
     [
-        (CLOCKS_LEVEL - 1, 0, None),
         (CLOCKS_LEVEL, NOW - FLOOR_STEP_MS, NOW),
         (CLOCKS_LEVEL, NOW - FLOOR_STEP_MS + 1, None),
         (CLOCKS_LEVEL, NOW + SKEW_MS_MAX, None),

@@ -72,7 +72,6 @@ def test_a_majority_has_to_be_in_sync_once_the_added_replicas_are():
     c.must(moving)
     assert grown_topics(c.image) == []
     all_in_sync(c, GROUPS.topic_id)
-    assert (c.image.feature_level, grown_topics(c.image)) == (2, [])
     c.must(RaiseFeatureLevel(3, tuple(BrokerStart(broker, c.epoch(broker)) for broker in (1, 2, 3))))
     c.fence(2, 3)
     assert grown_topics(c.image) == [], "a majority of the replicas is not in sync now"

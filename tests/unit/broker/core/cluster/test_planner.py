@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -15,104 +16,44 @@ from millpond.wire.errors import (
     NotEnoughBrokers,
     TopicExists,
     UnknownTopic,
+    UnsupportedFormat,
 )
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL, STARTS_LEVEL
 from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.placement import assign
-from millpond_broker.core.cluster.planner import plan, plan_level_1_election
-from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage
+from millpond_broker.core.cluster.planner import PlanOptions, plan
+from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import ChangePartitions, CreateTopic, SetTopicConfig
-from tests.support.builders.metadata import alive, change, cluster, id_of, registration, topic
+from tests.support.builders.metadata import change, cluster, id_of, registration, topic
 from tests.support.builders.replicas import replicated
 
 NOW_MS = 1_700_000_000_000
 
 
-def test_all_that_a_restart_left_leaderless_is_elected_in_one_command() -> None:
-    """Rules 12 and 14: the next epoch of each, for the new incarnation."""
-    c = cluster(1)
-    c.must(topic("orders", (1,), (1,)))
-    c.must(topic("billing", (1,)))
-    assert plan(c.image, alive(c.image, 1), NOW_MS) == []
-    c.must(registration(1, start=2))
-    (command,) = plan(c.image, alive(c.image, 1), NOW_MS)
-    assert c.must(command).value == ()
-    for name, number in (("orders", 0), ("orders", 1), ("billing", 0)):
-        assert c.partition(name, number) == PartitionImage(1, 1, 2, (1,), (1,))
-    assert plan(c.image, alive(c.image, 1), NOW_MS) == []
-
-
-def test_nothing_is_planned_for_brokers_that_are_not_there() -> None:
-    """A plan that is refused is made again with every image: it must not be made at all."""
-    c = cluster(1)
-    c.must(topic("orders", (1,)))
-    c.must(registration(1, start=2))
-    assert plan(c.image, {}, NOW_MS) == []
-    assert plan(c.image, alive(c.image, 2), NOW_MS) == []
-    assert plan(EMPTY, alive(EMPTY, 1), NOW_MS) == []
-
-
-def test_a_command_has_a_bounded_number_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planner, "CHANGES_MAX", 2)
-    c = cluster(1)
-    c.must(topic("orders", *[(1,)] * 5))
-    c.must(registration(1, start=2))
-    commands = plan(c.image, alive(c.image, 1), NOW_MS)
-    assert [len(command.changes) for command in commands if isinstance(command, ChangePartitions)] == [
-        2,
-        2,
-        1,
-    ]
+def test_elections_are_split_into_bounded_commands(monkeypatch) -> None:
+    monkeypatch.setattr(planner, "CHANGES_MAX", 4)
+    c = replicated(1, 2)
+    c.must(topic("orders", *[(1, 2)] * 10))
+    c.fence(1)
+    c.unfence(1)
+    for number in range(10):
+        assert c.in_sync(1, 2, number=number) is None
+    commands = plan(c.image, c.sessions(1, 2), NOW_MS)
+    assert [len(command.elections) for command in commands] == [4, 4, 2]
     assert all(c.must(command).value == () for command in commands)
 
 
-def elected(partition: PartitionImage, live: set[int], min_insync: int = 2) -> Any:
-    c = cluster(1, 2, 3)
-    c.must(topic("orders", (1, 2, 3), min_insync=min_insync))
-    return plan_level_1_election(c.image.topics[id_of("orders")], 0, partition, frozenset(live))
-
-
-Members = tuple[int, ...]
-
-
-@pytest.mark.parametrize(
-    ("isr", "elr", "live", "expected"),
-    [
-        ((1, 2, 3), (), {1, 2, 3}, (2, (1, 2, 3), ())),  # by assignment, which is 2, 3, 1
-        ((1, 3), (2,), {1, 2, 3}, (3, (1, 3), (2,))),
-        ((1, 3), (2,), {1, 2}, (1, (1, 3), (2,))),
-        ((1, 3), (2,), {2}, None),  # the ISR has it all, and may come back
-        ((), (3, 1), {1, 2}, (1, (1,), (3,))),
-        ((), (3, 1), {2}, None),
-    ],
-)
-def test_a_leader_comes_from_the_isr_by_assignment_or_without_one_from_the_elr(
-    isr: Members, elr: Members, live: set[int], expected: tuple[int, Members, Members] | None
-) -> None:
-    """Rule 14."""
-    change = elected(PartitionImage(None, 4, 9, (2, 3, 1), isr, elr), live)
-    if expected is None:
-        assert change is None
-        return
-    assert (change.leader, change.isr, change.elr) == expected
-    assert (change.leader_epoch, change.partition_epoch_seen) == (5, 9)
-
-
-def test_a_sufficient_isr_after_an_election_clears_the_elr() -> None:
-    """Rule 13."""
-    change = elected(PartitionImage(None, 4, 9, (2, 3, 1), (), (3, 1)), {1}, min_insync=1)
-    assert (change.isr, change.elr) == ((1,), ())
-
-
-def test_an_election_from_the_elr_is_applied() -> None:
-    """Rules 11, 13 and 14 agree with one another."""
-    c = cluster(1, 2, 3)
-    c.must(topic("orders", (1, 2, 3), min_insync=2))
-    old = c.partition("orders")
-    c.must(ChangePartitions((change("orders", old, leader=None, isr=(), elr=(1, 2, 3)),)))
-    (command,) = plan(c.image, alive(c.image, 2, 3), NOW_MS)
-    assert c.must(command).value == ()
-    assert c.partition("orders") == PartitionImage(2, 1, 2, (1, 2, 3), (2,), (1, 3))
+def test_older_metadata_is_lifted_to_the_latest_level_although_brokers_are_absent() -> None:
+    """Rule 74."""
+    c = replicated(1, 2, 3)
+    for command in plan(c.image, {}, NOW_MS, PlanOptions(lifts=True)):
+        c.must(command)
+    assert c.image.feature_level == FEATURE_LEVEL
+    assert all(broker.feature_level < STARTS_LEVEL for broker in c.image.brokers.values())  # rule 83
+    c.fence(3)
+    old = replace(registration(3, start=2), feature_level=PREVIOUS_LEVEL - 1, previous_epoch=c.epoch(3))
+    assert isinstance(c.refused(old).error, UnsupportedFormat)
 
 
 def test_only_changed_partitions_of_a_topic_are_listed() -> None:

@@ -1,9 +1,9 @@
 """The metadata of a broker that goes on alone (rule 47)."""
 
-from millpond.wire.feature_levels import POWER_LOSS_LEVEL
 from millpond_broker.core.cluster.takeover import taken_over
 from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.core.metadata.snapshot import from_snapshot, to_snapshot
+from millpond_broker.core.metadata.stored_levels import POWER_LOSS_LEVEL
 from tests.support.builders.metadata import disk_of, id_of
 from tests.unit.broker.core.metadata.levels import at_level
 

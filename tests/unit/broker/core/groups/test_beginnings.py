@@ -11,7 +11,7 @@ ALL = [("t-id", number) for number in range(4)]
 def begun_in_the_first_of_two():
     host = Host()
     host.join("a")
-    host.ask(Rebalance("g", topics(1, t=2), counts_partitions=True))
+    host.ask(Rebalance("g", topics(1, t=2)))
     host.ask(Commit("g", "a", host.groups["g"].epoch, {ALL[0]: Position(7)}))
     host.ask(Leave("g", ["a"]))
     return host
@@ -20,7 +20,7 @@ def begun_in_the_first_of_two():
 def test_only_added_partitions_begin_at_0_also_without_members():
     host = begun_in_the_first_of_two()
     assert host.from_snapshot().state.groups["g"].counted == {"t-id": 2}
-    host.ask(Rebalance("g", topics(2, t=4), counts_partitions=True))
+    host.ask(Rebalance("g", topics(2, t=4)))
     assert host.ask(FetchPositions("g", ALL)) == {
         ALL[0]: Position(7),
         ALL[2]: Position(0),
@@ -30,19 +30,19 @@ def test_only_added_partitions_begin_at_0_also_without_members():
 
 def test_the_number_of_partitions_is_forgotten_with_the_topic():
     host = begun_in_the_first_of_two()
-    host.ask(Rebalance("g", topics(2), counts_partitions=True))
+    host.ask(Rebalance("g", topics(2)))
     assert host.groups["g"].counted == host.groups["g"].positions == {}
 
 
 def test_a_topic_that_was_made_anew_without_members_begins_at_0():
     host = begun_in_the_first_of_two()
-    host.ask(Rebalance("g", topics(2), counts_partitions=True))
+    host.ask(Rebalance("g", topics(2)))
     assert host.from_snapshot().state.groups["g"].named == {"t": "t-id"}
     anew = remade(topics(2), "t", 2)
-    host.ask(Rebalance("g", anew, counts_partitions=True))
+    host.ask(Rebalance("g", anew))
     assert host.groups["g"].positions == {}, "nobody has asked for it"
     host.join("b")
-    host.ask(Rebalance("g", anew, counts_partitions=True))
+    host.ask(Rebalance("g", anew))
     assert host.groups["g"].positions == {"t-again": {0: Position(0), 1: Position(0)}}
 
 
@@ -56,7 +56,7 @@ def test_only_so_many_names_of_deleted_topics_are_remembered():
 
 def visit(host, pattern, known, *matches):
     host.join("a", to=matches, pattern=pattern, metadata_version=known.version)
-    host.ask(Rebalance("g", known, counts_partitions=True, remembers_patterns=True))
+    host.ask(Rebalance("g", known))
     host.ask(Leave("g", ["a"]))
 
 

@@ -16,7 +16,6 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import GROUP_NAMES_LEVEL, LONG_NOTES_LEVEL
 from millpond_broker.core.groups import machine as limits
 from millpond_broker.core.groups.events import CODEC, Assigned, Released, Revoked
 from millpond_broker.core.groups.requests import (
@@ -116,13 +115,6 @@ def test_the_name_of_a_group_is_checked():
         Host().join("a", group="")
     with pytest.raises(InvalidGroupName):
         Host().ask(ClaimName("no/slash", "workers"))
-
-
-def test_a_name_that_older_brokers_refuse_waits_for_its_feature_level():
-    def level(name):
-        return CODEC.level_of(Host().machine.decide(Join(name, "a", ("t",)), 0).events)
-
-    assert [level(name) for name in ("billing", "a/b", "a" * 250)] == [0, *[GROUP_NAMES_LEVEL] * 2]
 
 
 def test_a_group_has_a_limited_number_of_members(monkeypatch):
@@ -378,7 +370,7 @@ def test_positions_go_with_their_topic_and_a_topic_made_again_begins_anew():
     commit(host, "a", 99, 0)
     told = host.rebalance(remade(metadata, "t", 2))
     assert [type(event) for event in told] == [Released, Assigned]
-    assert not host.groups["g"].positions
+    assert host.groups["g"].positions == {"t-again": {0: (0, -1, ""), 1: (0, -1, "")}}
     assert [holding.since_epoch for holding in host.groups["g"].held.values()] == [host.groups["g"].epoch] * 2
     assert commit(host, "a", 99, 0) == (("t-id", 0),)
 
@@ -492,8 +484,6 @@ def test_long_notes_wait_for_their_feature_level_and_are_split_so_that_each_even
         positions = {("t-id", number): Position(1, note=note) for number in range(100)}
         return host.machine.decide(Commit("g", "a", host.machine.state.epoch, positions), 0).events
 
-    assert CODEC.level_of(events("x" * 256)) == 0
-    assert CODEC.level_of(events("x" * 257)) == LONG_NOTES_LEVEL
     widest = events("\N{DUCK}" * limits.NOTE_CHARACTERS_MAX)
     assert [number for each in widest for number in each.partitions] == list(range(100))
     assert max(len(CODEC.encode(each)) for each in widest) < 750_000

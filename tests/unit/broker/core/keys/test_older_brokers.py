@@ -7,7 +7,7 @@ import pytest
 from millpond._core.cluster_view import TopicView
 from millpond._core.keys.router import check_indexed
 from millpond.errors import InvalidConfig, UnsupportedFormat
-from millpond.wire.feature_levels import KEYS_LEVEL
+from millpond_broker.core.metadata.stored_levels import KEYS_LEVEL
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.feature_levels import COMPACTION_GUARDS_LEVEL, KEY_HASH_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.cluster.companions import new_companion
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
@@ -20,6 +20,7 @@ from millpond_broker.core.metadata.commands import (
     SetQueue,
     SetTopicConfig,
 )
+from millpond_broker.core.metadata.stored_levels import COMPACTION_GUARDS_LEVEL, KEY_HASH_LEVEL
 from millpond_broker.storage.options import log_options_of
 from tests.support.builders.metadata import Cluster, id_of, topic
 from tests.unit.broker.core.metadata.levels import at_level
@@ -108,4 +109,6 @@ def test_a_time_to_erase_is_refused_where_it_would_have_no_effect(c: Cluster) ->
     assert "needs cleanup_policy" in refusal(c, setting(compaction_lag_ms_max=60_000))
     c.must(setting(cleanup_policy="compact", compaction_lag_ms_max=60_000))
     assert "more than" in refusal(c, setting(compaction_lag_ms_min=60_000))
+    c = at_level(FEATURE_LEVEL)
+    c.must(setting(cleanup_policy="compact", compaction_lag_ms_max=60_000))
     c.must(new_companion(c.image, c.image.topics[EMAILS], "emails.dlq", id_of("letters")))

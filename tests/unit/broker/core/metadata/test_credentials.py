@@ -8,12 +8,12 @@ import pytest
 
 from millpond.wire.credentials import ScramKeys, Verifier
 from millpond.wire.errors import ErrorCode
-from millpond.wire.feature_levels import ACCESS_LEVEL, OTHER_KEYS_LEVEL
 from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.metadata import credentials
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import Command, DeleteUser, RevokeToken, SetToken, SetUser
 from millpond_broker.core.metadata.credentials import FORGOTTEN_MS
+from millpond_broker.core.metadata.stored_levels import ACCESS_LEVEL, OTHER_KEYS_LEVEL
 from tests.support.builders.metadata import Cluster
 from tests.unit.broker.core.metadata.levels import at_level
 

@@ -7,13 +7,14 @@ from dataclasses import replace
 import pytest
 
 from millpond.wire.errors import ErrorCode
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.core.cluster.admin_requests import preferred_elections, unclean_elections
 from millpond_broker.core.cluster.planner import CHANGES_MAX, PlanOptions, plan
 from millpond_broker.core.metadata.apply import Refused
 from millpond_broker.core.metadata.commands import ElectionKind
 from millpond_broker.core.metadata.image import frozen
 from tests.support.builders.metadata import topic
-from tests.support.builders.replicas import ORDERS, Replicated, raised, replicated
+from tests.support.builders.replicas import ORDERS, Replicated, replicated
 
 
 def three(min_insync: int = 2, flush: str = "commit") -> Replicated:
@@ -497,13 +498,9 @@ def test_a_broker_that_ends_between_registration_and_unfencing_counts_as_lost() 
 def test_the_level_is_raised_when_all_that_are_registered_know_it() -> None:
     c = Replicated(three().image)
     c.sequence = 100
-    c.image = replace(c.image, feature_level=1, brokers=frozen(
-        {key: replace(broker, feature_level=1) for key, broker in c.image.brokers.items()}
-    ))  # fmt: skip
-    sessions = c.sessions(1, 2, 3)
-    assert plan(c.image, {**sessions, 3: replace(sessions[3], feature_level=1)}, 0) == []
-    assert plan(c.image, c.sessions(1, 2), 0) == []
+    c.image = replace(c.image, feature_level=PREVIOUS_LEVEL)
+    sessions = {key: replace(each, feature_level=FEATURE_LEVEL) for key, each in c.sessions(1, 2, 3).items()}
+    assert plan(c.image, {**sessions, 3: replace(sessions[3], feature_level=PREVIOUS_LEVEL)}, 0) == []
     (command,) = plan(c.image, sessions, 0)
     c.must(command)
-    assert c.image.feature_level == 2
-    raised(c)
+    assert c.image.feature_level == FEATURE_LEVEL

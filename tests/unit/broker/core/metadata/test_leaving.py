@@ -1,15 +1,12 @@
 """What becomes of partitions and votes when the data directory of a broker is forgotten (rule 46)."""
 
-from dataclasses import replace
-
 import pytest
 
-from millpond.wire.errors import InvalidRequest, UnsupportedFormat
-from millpond.wire.feature_levels import LEAVING_LEVEL
+from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import BrokerStart, ForgetBroker, RaiseFeatureLevel, SetLeaving
-from millpond_broker.serving.admin_replicas import Replicas
-from tests.support.builders.metadata import disk_of, registration, topic
+from millpond_broker.core.metadata.stored_levels import LEAVING_LEVEL
+from tests.support.builders.metadata import disk_of, topic
 from tests.support.builders.replicas import replicated
 
 
@@ -77,21 +74,3 @@ def test_the_marks_of_brokers_are_in_snapshots(c):
     restored = from_snapshot(to_snapshot(c.image))
     assert (restored.brokers[1].regains_vote, restored.brokers[3].is_leaving) == (True, True)
     assert restored.brokers == c.image.brokers
-
-
-async def test_an_old_broker_that_is_gone_does_not_hold_back_the_level_that_forgets_it():
-    c = replicated(1, 2)
-
-    class Proposing:
-        image = property(lambda _self: c.image)
-
-        async def propose(self, command):
-            return c.must(command).value
-
-    c.fence(2)
-    with pytest.raises(UnsupportedFormat, match="upgraded"):
-        await Replicas(Proposing()).forget(2, loses_records=False)
-    c.fence(1)
-    c.must(replace(registration(1, start=2), feature_level=LEAVING_LEVEL))
-    await Replicas(Proposing()).forget(2, loses_records=False)
-    assert (c.image.feature_level, list(c.image.brokers)) == (LEAVING_LEVEL, [1])

@@ -12,8 +12,8 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import KEPT_ELR_LEVEL
 from millpond_broker.core.cluster.admin_requests import new_reassignment
+from millpond_broker.core.metadata.stored_levels import KEPT_ELR_LEVEL
 from tests.support.builders.metadata import id_of, topic
 from tests.support.builders.replicas import ORDERS, Replicated, replicated
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from millpond.wire.feature_levels import DEBEZIUM_LEVEL
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
+from millpond_broker.core.metadata.stored_levels import DEBEZIUM_LEVEL
 from tests.support.builders.metadata import topic
 from tests.unit.broker.core.metadata.levels import at_level
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import random
 
-import pytest
-
 from millpond_broker.core.queues import messages
 from millpond_broker.core.queues.holders import ANYBODY, HOLDERS_MAX, Holders
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
@@ -17,8 +15,8 @@ KEY = ("g", "id", 0)
 class Queue:
     """Ten messages, their leader, and a coordinator that starts from a snapshot for each request."""
 
-    def __init__(self, *workers, may_store=True):
-        self.machine, self.may_store = QueueMachine(), may_store
+    def __init__(self, *workers):
+        self.machine = QueueMachine()
         self.fail_over()
         for worker in workers:
             self.table.connect(worker, (), 0.0)
@@ -43,7 +41,7 @@ class Queue:
     def store(self, now=0.0):
         table = self.table
         table.tick(now, 0)
-        table.plan_holders(may_store=self.may_store)
+        table.plan_holders()
         if (change := table.next_change()) is not None:
             self.step += 1
             self.last = StoreProgress(KEY, self.load, self.step, change, holders=table.next_holders_change())
@@ -89,10 +87,9 @@ def test_thousands_of_workers_are_awaited_by_name_and_a_step_has_only_the_change
     assert len(queue.come("last")) == 10
 
 
-@pytest.mark.parametrize(("count", "may_store"), [(HOLDERS_MAX + 1, True), (1, False)])
-def test_without_a_list_the_whole_time_is_waited(count, may_store):
-    workers = [str(number) for number in range(count)]
-    queue = Queue(*workers, may_store=may_store)
+def test_without_a_list_the_whole_time_is_waited():
+    workers = [str(number) for number in range(HOLDERS_MAX + 1)]
+    queue = Queue(*workers)
     assert queue.table.take("0", 1, 0.0)
     queue.fail_over()
     for worker in workers:
@@ -115,9 +112,7 @@ def test_the_list_follows_any_coming_and_going_also_across_its_bound(monkeypatch
                 holders.stop_waiting()
             wanted = holders.awaited | set(map(int, workers))
             wanted = {ANYBODY} if ANYBODY in wanted or len(wanted) > 4 else wanted
-            assert holders.plan(workers, may_store=True) == (
-                wanted != (stored if storing is None else storing)
-            )
+            assert holders.plan(workers) == (wanted != (stored if storing is None else storing))
             if storing is None and draw.random() < 0.5:
                 came, gone = holders.next_change() or ((), ())
                 storing = stored.difference(gone).union(came)

@@ -7,16 +7,15 @@ from collections import Counter
 import pytest
 
 from millpond.wire.key_rates import slot_name
-from millpond_broker.core.queues import events, key_rates, slots
+from millpond_broker.core.queues import key_rates, slots
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.cancelling import cancel
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.leases import Verdict
-from millpond_broker.core.queues.machine import changed
-from millpond_broker.core.queues.progress import Change, Limit, Redelivery
+from millpond_broker.core.queues.progress import Limit
 from millpond_broker.core.queues.settings import QueueSettings
 from tests.support.small_bounds import SMALL_BOUNDS
-from tests.unit.broker.core.queues.placing import ACK, HOUR, KEY, Queue
+from tests.unit.broker.core.queues.placing import ACK, HOUR, Queue
 from tests.unit.broker.core.queues.slots import Group, Leader
 
 UNSTARTED = {"verdict": Verdict.RELEASE, "is_unstarted": True}
@@ -152,12 +151,6 @@ def test_buckets_are_bounded_cleared_up_and_follow_a_clock_that_is_set_back(monk
     for key in range(50, 60):
         rates.take("g", Limit(key, 1, 1.0), 60_000)
     assert len(rates) == 10
-
-
-@pytest.mark.parametrize(("rate", "level"), [(0.0, 10), (5.0, 11)])
-def test_only_a_rate_needs_the_later_feature_level(rate, level):
-    change = Change(redeliveries=[(0, Redelivery(1, limit=Limit(7, 1, rate)))])
-    assert events.CODEC.level_of(changed(KEY, 1, change)) == level
 
 
 def test_a_step_looks_at_no_key_whose_slots_are_taken(monkeypatch):

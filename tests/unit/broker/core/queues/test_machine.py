@@ -21,7 +21,6 @@ from millpond_broker.core.queues.machine import (
     divergence_offset,
 )
 from millpond_broker.core.queues.messages import (
-    before_losses_level,
     decode_reply,
     decode_request,
     encode_reply,
@@ -167,18 +166,6 @@ def test_the_holder_of_a_lost_record_does_not_get_the_new_one_after_another_fail
     ticket = first * TICKETS_OF_LOAD + 1
     table.connect("slow", [(ticket, Range(78, 90))], 0)
     assert [*table.workers["slow"].held[ticket].left] == [Range(78, 80)]
-
-
-def test_brokers_of_the_previous_level_get_requests_that_they_know():
-    load = before_losses_level(LoadProgress(KEY, *AFTER_THE_LOSS, wants_truncations=True))
-    assert encode_request(load).endswith(b",3,120,[0,1],[0,80]]")
-    assert encode_request(before_losses_level(ReadProgress(KEY, True, AFTER_THE_LOSS))).endswith(b",3,true]")
-    machine = QueueMachine()
-    ask(
-        machine,
-        StoreProgress(KEY, load_with_truncations(machine, BEFORE_THE_LOSS).load, 1, Change(leased_to=100)),
-    )
-    assert ask(machine, load).truncations == ()
 
 
 def test_a_snapshot_between_the_pieces_of_a_restored_page_loses_none(monkeypatch):

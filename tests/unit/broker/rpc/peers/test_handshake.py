@@ -142,6 +142,7 @@ HANDSHAKE_FIELDS = [
     )
     for path in fields_of(message)
     if path != ("text_macs",)  # a second proof, which counts only in place of the first: see its own test
+    and path[-1] != "feature_level"  # the previous release leaves it out of its MACs
 ]
 
 

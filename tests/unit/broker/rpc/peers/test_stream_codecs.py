@@ -80,16 +80,7 @@ replications = st.one_of(
     st.builds(replication.Credits, rows(u64)),
     st.builds(replication.Hello, u32, u64, u64),
     st.builds(replication.FetchPositionMessage, ids, u32, reports),
-    st.builds(replication.Acknowledged, ids, u32, acknowledgements),
-    st.builds(replication.CreditReturned, ids, u32, u64),
     st.builds(replication.Answered, ids, u32, answers),
-    st.builds(
-        replication.Pushed,
-        ids,
-        u32,
-        st.builds(core.Push, u32, u64, u64, u64, u64, u64, u64, u64, st.none() | u64),
-        st.binary(max_size=200),
-    ),
 )
 
 refusals = st.sampled_from(
@@ -192,12 +183,11 @@ def test_a_message_of_a_subscription_that_says_nothing_of_use_is_refused() -> No
 
 def test_bytes_of_batches_are_not_copied_by_the_codec() -> None:
     data = bytes(1000)
-    push = replication.Pushed(bytes(16), 0, core.Push(1, 1, 0, 0, 0), data)
-    head, body = replication_codec.encode(push)
+    head, body = replication_codec.encode(
+        replication.Pushes([(bytes(16), 0, core.Push(1, 1, 0, 0, 0), data)])
+    )
     assert body is data
-    decoded = replication_codec.decode(head, body)
-    assert isinstance(decoded, replication.Pushed)
-    assert decoded.data is data
+    assert replication_codec.decode(head, body).rows[0][-1] is data
 
 
 def test_every_kind_of_message_has_a_row_and_every_field_of_the_wire_one_too() -> None:
@@ -324,9 +314,7 @@ def test_rows_that_do_not_match_their_sizes_are_rejected() -> None:
 
 def test_a_replication_message_about_no_topic_is_refused() -> None:
     for message in (
-        replication_pb2.ReplicationMessage(pushed=replication_pb2.ReplicaPush()),
         replication_pb2.ReplicationMessage(stated=replication_pb2.ReplicaStatement()),
-        replication_pb2.ReplicationMessage(taken=replication_pb2.ReplicaTaken(topic_id=b"short")),
         replication_pb2.ReplicationMessage(serving=replication_pb2.ReplicaServing()),
     ):
         with pytest.raises(LinkRefused):

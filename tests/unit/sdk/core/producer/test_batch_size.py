@@ -3,13 +3,11 @@
 import pytest
 
 from millpond._core.producer.batch_size import BATCH_BYTES_MAX, BATCH_BYTES_MIN, BatchSize
-from millpond.wire.feature_levels import FAIR_BROKERS_LEVEL
 
 
-def size_after(*rates, fixed=None, buffer_bytes=32 << 20, level=FAIR_BROKERS_LEVEL):
+def size_after(*rates, fixed=None, buffer_bytes=32 << 20):
     """Acknowledge 100 batches at each rate, in bytes per second."""
     size, now = BatchSize(fixed, buffer_bytes), 0.0
-    size.feature_level = level
     for rate in rates:
         for _ in range(100):
             now += size.size_bytes / rate
@@ -23,9 +21,8 @@ def test_batches_follow_the_throughput():
     assert size_after(1e6) == size_after(100e6, 1e5) == BATCH_BYTES_MIN
 
 
-@pytest.mark.parametrize("obstacle", [{"level": FAIR_BROKERS_LEVEL - 1}, {"buffer_bytes": 1 << 20}])
-def test_batches_stay_small_for_older_brokers_and_small_buffers(obstacle):
-    assert size_after(100e6, **obstacle) == BATCH_BYTES_MIN
+def test_batches_stay_small_for_small_buffers():
+    assert size_after(100e6, buffer_bytes=1 << 20) == BATCH_BYTES_MIN
 
 
 @pytest.mark.parametrize("fixed", [1000, BATCH_BYTES_MIN, 4 << 20])

@@ -370,15 +370,6 @@ async def test_a_key_goes_on_only_once_its_acknowledgement_is_sent():
     assert worker.desk.take(float).value == b"1"
 
 
-@pytest.mark.parametrize(("order", "is_stopped"), [("none", True), ("key", False)])
-async def test_an_older_broker_is_stopped_by_large_messages_unless_they_wait_for_their_key(order, is_stopped):
-    worker = Worker(order=order, concurrency=1000)
-    worker.desk.request(worker.stream, 0.0)
-    worker.leases(1, [bytes(100_000)] * 100, keys=[b"a"] * 100)
-    assert worker.desk.request(worker.stream, 0.0).revoke == is_stopped
-    assert (worker.stream.credit == 0) == is_stopped
-
-
 @pytest.mark.parametrize(
     ("leased", "now", "may_have_backlog"), [(10, 0.0, True), (9, 0.0, False), (10, HUNGRY_SECONDS, False)]
 )

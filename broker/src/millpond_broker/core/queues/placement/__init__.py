@@ -4,10 +4,10 @@ A *placement* is the strategy for that. `available_records` is its only user. It
 and replaces it when the queue's order or turns change (`chooser`). The class `Placement` states the whole
 interface.
 
-    Placement (basic)               keeps all records open; serves until a worker comes, and below
-    DEFERRED_LEVEL `- Deferring (deferring)        defers retries, delays, and long lines of records that wait
-    for a slot |- InOrder (in_order)        also defers the backlog of each key, within the bounds of
-    `successors` `- InTurns (in_turns)        also lets keys take turns
+    Placement (basic)               keeps all records open; serves until a worker comes
+    `- Deferring (deferring)        defers retries, delays, and long lines of records that wait for a slot
+       |- InOrder (in_order)        also defers the backlog of each key, within the bounds of `successors`
+       `- InTurns (in_turns)        also lets keys take turns
 
 The last two need the key of each record before it is leased. `queues/key_reader.py` or the embedded queue
 reads the log for them, and `record_keys` hashes the keys.
