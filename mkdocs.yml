@@ -11,8 +11,6 @@ exclude_docs: |
   /*.py
   __pycache__/
   node_modules/
-not_in_nav: |
-  /operations.md
 
 theme:
   name: material

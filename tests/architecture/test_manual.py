@@ -59,9 +59,8 @@ def test_every_requirement_names_tests_that_exist() -> None:
 def test_the_index_lists_every_page() -> None:
     docs = ROOT / "docs"
     listed = {docs / path for path, _ in _LINK.findall((docs / "index.md").read_text(encoding="utf-8"))}
-    only_for_old_links = docs / "operations.md"
     pages = {page for page in docs.rglob("*.md") if "node_modules" not in page.parts}
-    assert pages - listed == {docs / "index.md", only_for_old_links}
+    assert pages - listed == {docs / "index.md"}
 
 
 def test_the_home_page_begins_as_the_readme_does() -> None:
