@@ -18,6 +18,7 @@ import msgspec
 import pydantic
 import pytest
 
+from millpond import Entry, TopicPartition
 from millpond.tasks import App, Backoff, JobFailed, Progress, current
 from millpond.tasks._values.classes import class_named, name_of_class
 
@@ -125,10 +126,16 @@ def test_a_result_without_an_annotation_keeps_its_types(app, value):
 
 
 @pytest.mark.parametrize(
-    ("kind", "former"), [(Progress, "millpond._core.tasks.status"), (Backoff, "millpond._core.durations")]
+    ("kind", "former"),
+    [
+        (Progress, "millpond._core.tasks.status"),
+        (Backoff, "millpond._core.durations"),
+        (TopicPartition, "millpond.wire.record"),
+        (Entry, "millpond._core.keys.entries"),
+    ],
 )
 def test_a_stored_class_of_the_sdk_is_found_wherever_a_release_keeps_it(kind, former):
-    assert name_of_class(kind) == f"millpond.tasks:{kind.__name__}"
+    assert name_of_class(kind) in (f"millpond.tasks:{kind.__name__}", f"millpond:{kind.__name__}")
     assert class_named(name_of_class(kind)) is class_named(f"{former}:{kind.__name__}") is kind
 
 

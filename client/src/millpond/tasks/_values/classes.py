@@ -32,9 +32,14 @@ BY_NAME: Final = {kind.__name__: kind for kind in (str, int, float, *_FROM_JSON,
 """The types that a shape names without a module."""
 SCALARS: Final = (str, int, float, bool, type(None))
 PLAIN: Final = (*SCALARS, list, dict)
-_PUBLIC_MODULE: Final = "millpond.tasks"
-_FORMER_MODULES: Final = ("millpond._core.tasks.", "millpond._core.durations")
-"""Earlier releases have stored classes of `_PUBLIC_MODULE`, such as `JobInfo`, under these private names."""
+_PUBLIC_MODULES: Final = ("millpond", "millpond.tasks")
+_FORMER_MODULES: Final = {
+    "millpond._core.tasks.": "millpond.tasks",
+    "millpond._core.durations": "millpond.tasks",
+    "millpond._core.keys.": "millpond",
+    "millpond.wire.record": "millpond",
+}
+"""Earlier releases have stored public classes, such as `JobInfo`, under names that begin like these."""
 
 
 class Unstorable(Exception):
@@ -55,15 +60,18 @@ def name_of_class(kind: type) -> str:
     processes of a pool, and the SDK's own classes the same in each release.
     """
     module = "__main__" if kind.__module__ == "__mp_main__" else kind.__module__
-    if getattr(sys.modules[_PUBLIC_MODULE], kind.__qualname__, None) is kind:
-        module = _PUBLIC_MODULE
+    if module.startswith("millpond."):
+        for public in _PUBLIC_MODULES:
+            if getattr(sys.modules[public], kind.__qualname__, None) is kind:
+                module = public
     return f"{module}:{kind.__qualname__}"
 
 
 def class_named(name: str) -> type:
     """Find a class without importing anything, since the name comes from stored data. Raises ClassMissing."""
     module, _, path = name.partition(":")
-    found: object = sys.modules.get(_PUBLIC_MODULE if module.startswith(_FORMER_MODULES) else module)
+    moved = (public for former, public in _FORMER_MODULES.items() if module.startswith(former))
+    found: object = sys.modules.get(module) or sys.modules.get(next(moved, ""))
     for part in path.split("."):
         found = getattr(found, part, None)
     if not isinstance(found, type):
