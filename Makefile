@@ -69,7 +69,7 @@ UV_HOME := $(CURDIR)/.tools/uv
 UV := UV_SYSTEM_CERTS=1 '$(UV_HOME)/bin/uv' --quiet
 MAIN_JOB := '$(CURDIR)/tests/integration/systems/main_job.py'
 # Quick tests of library behavior, which also run against the oldest supported versions.
-ON_THE_LOWEST := tests/unit/sdk/wire/test_cron.py tests/unit/sdk/wire/test_compression.py tests/unit/gateway/test_bodies.py
+ON_THE_LOWEST := tests/unit/sdk/wire/test_cron.py tests/unit/sdk/wire/records/test_compression.py tests/unit/gateway/test_bodies.py
 
 # The stub generator is pinned in a separate environment, because stubs from older generators load on a
 # wider range of protobuf releases. PROTOBUF_OLDEST is the lower bound in pyproject.toml.

@@ -21,7 +21,7 @@ import polars as pl
 import millpond.sync
 from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2, produce_pb2
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 from tests.support.raw_client import RawClient
 
 PARTITIONS: Final = 3

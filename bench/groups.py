@@ -26,7 +26,7 @@ from bench.writer import writing
 from millpond.client import Client
 from millpond.errors import ClientClosed
 from millpond.testing import LocalCluster
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 sys.path.append(str(Path(__file__).parents[1] / "deploy" / "demo"))  # its group of processes, and its judge
 

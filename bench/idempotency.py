@@ -14,9 +14,9 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from millpond.wire.batch import Producer, encode_batch
-from millpond.wire.header import KEYED_ID_MIN
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Producer, encode_batch
+from millpond.wire.records.header import KEYED_ID_MIN
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions

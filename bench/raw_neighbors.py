@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from millpond._background import Tasks
+from millpond._platform.background import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
+from millpond._transport.connection.stream_pump import StreamPump
 from millpond._transport.consumer.stream import FETCH
 from millpond._transport.producer.stream import PRODUCE
-from millpond._transport.stream_pump import StreamPump
 from millpond.client import Client
 from millpond.v1 import fetch_pb2, produce_pb2
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 
 IN_FLIGHT: Final = 1000
 CREDIT_BYTES: Final = 4 << 20

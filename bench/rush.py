@@ -32,7 +32,7 @@ from millpond._transport.admin.work import describe
 from millpond._transport.worker import streams, watchdog
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.support.results import print_result
 
 QUEUE = "rush"

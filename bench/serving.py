@@ -23,7 +23,7 @@ import millpond
 from bench import raw
 from millpond.testing import LocalCluster
 from millpond.v1 import fetch_pb2, produce_pb2
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 
 RECORD_BYTES = 100
 RECORDS = 400_000

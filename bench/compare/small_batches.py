@@ -11,7 +11,7 @@ from itertools import count
 from typing import Final
 
 from millpond.v1 import metadata_pb2, produce_pb2
-from millpond.wire.batch import Producer
+from millpond.wire.records.batch import Producer
 from tests.support.raw_client import RawClient, batch
 
 REQUEST_BATCHES: Final = 30

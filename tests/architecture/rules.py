@@ -48,13 +48,11 @@ GATEWAY: Final = "millpond_gateway"
 
 UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     {
-        "millpond._lazy": Unit("_lazy", 0),
         "millpond.wire": Unit("wire", 0),
         "millpond.v1": Unit("v1", 0),
-        "millpond._system": Unit("_system", 0),
-        "millpond._systemd": Unit("_systemd", 0),
-        "millpond._background": Unit("_background", 1),
-        "millpond._streams": Unit("_streams", 1),
+        "millpond._platform": Unit("_platform", 1),
+        "millpond._serde": Unit("_serde", 1),
+        "millpond._streams": Unit("_streams", 2),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
         "millpond._core": Unit("_core", 2),
         "millpond._jobs": Unit("_jobs", 2),
@@ -68,7 +66,6 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.producer": _SDK,
         "millpond.transaction": _SDK,
         "millpond.changes": _SDK,
-        "millpond.processing": _SDK,
         "millpond.consumer": _SDK,
         "millpond.group_consumer": _SDK,
         "millpond.stats": _SDK,
@@ -77,13 +74,11 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.worker": _SDK,
         "millpond.runner": _SDK,
         "millpond.table": _SDK,
-        "millpond._table_conflicts": _SDK,
-        "millpond._table_reader": _SDK,
         "millpond.lazy_table": _SDK,
         "millpond.schedules": _SDK,
         "millpond.serde": _SDK,
         "millpond.converter": _SDK,
-        "millpond.requests": _SDK,
+        "millpond._api": _SDK,
         "millpond.admin": _SDK,
         "millpond.backup": _SDK,
         "millpond.mirror": _SDK,
@@ -96,7 +91,6 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.pydantic_ai": _SDK,
         "millpond.sqlalchemy": _SDK,
         "millpond.embedded": Unit("embedded", 7),
-        "millpond._definitions": Unit("_definitions", 8),
         "millpond.cli": Unit("cli", 9),
         "millpond.django": Unit("django", 10),
         "millpond.celery": Unit("celery", 10),
@@ -151,10 +145,8 @@ SHARED: Final = (
     "millpond.wire",
     "millpond.v1",
     "millpond._jobs",
-    "millpond._background",
+    "millpond._platform",
     "millpond._streams",
-    "millpond._system",
-    "millpond._systemd",
 )
 """The only parts of the client package that the broker may import."""
 
@@ -183,13 +175,13 @@ CROSSINGS: Final = (
         reason="the embedded queue is the broker's storage; only users import embedded",
     ),
     Crossing(
-        "millpond._definitions",
+        "millpond.cli.definitions",
         "millpond_broker.core",
         lazy=False,
         reason="`millpond apply` tries its whole plan by the brokers' own rules before it changes anything",
     ),
     Crossing(
-        "millpond._definitions.planning_queues",
+        "millpond.cli.definitions.planning_queues",
         "millpond_broker.queues.web_requests",
         lazy=False,
         reason="likewise, for the address of a webhook",
@@ -235,6 +227,8 @@ PUBLIC: Final = (_SDK, UNITS["millpond.errors"])
 SANS_IO: Final = (
     "millpond.wire",
     "millpond._core",
+    "millpond._serde",
+    "millpond.cli.history",
     "millpond._jobs",
     "millpond.tasks._rules",
     "millpond.tasks._legacy",
@@ -269,8 +263,8 @@ _PROTOBUF_USERS: Final = (
     "millpond._transport",
     "millpond_broker.rpc",
     "millpond_broker.schemas.checker",  # users' own messages, not ours
-    "millpond.wire.protobuf",  # likewise
-    "millpond.wire.json_codecs",  # likewise
+    "millpond.wire.schemas.protobuf",  # likewise
+    "millpond.wire.schemas.json_codecs",  # likewise
     "millpond_broker.metadata.command_codec",
     "millpond_broker.metadata.mapper",
     "millpond_broker.metadata.raft.codec",
@@ -290,7 +284,7 @@ FENCES: Final = (
             "millpond_broker.rpc.peers.direct_frames",
         ),
     ),
-    Fence("h2", ("millpond._transport.http2",)),
+    Fence("h2", ("millpond._transport.connection.http2",)),
     Fence("h11", ("millpond_broker.observe.http",)),
     Fence("obstore", ("millpond.backup.bucket",)),
     Fence("cronsim", ("millpond.wire.cron",)),
@@ -301,7 +295,7 @@ FENCES: Final = (
     Fence("millpond_broker.v1", _PROTOBUF_USERS),
     Fence("fastavro", ("millpond.serde",)),
     Fence("grpc_tools", ("millpond_broker.schemas.checker.protobuf",)),
-    Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.wire.json_schema")),
+    Fence("jsonschema_rs", ("millpond_broker.schemas.checker", "millpond.wire.schemas.json_schema")),
     *(
         Fence(name, ("millpond.celery", "millpond._celery_command"))
         for name in ("amqp", "billiard", "celery", "kombu")
@@ -315,18 +309,18 @@ FENCES: Final = (
     Fence("gevent", ("millpond._runtime.green", "millpond.celery._green_limits")),
     Fence("greenlet", ("millpond._runtime.green",)),
     Fence("click", ("millpond.cli", "millpond._celery_command")),
-    Fence("yaml", ("millpond._definitions",)),
+    Fence("yaml", ("millpond.cli.definitions",)),
     Fence("rich", ("millpond.cli",)),
     Fence("nanoarrow", ("millpond._core.consumer.arrow",)),
-    Fence("pydantic", ("millpond._core.typed_json",)),
+    Fence("pydantic", ("millpond._serde.typed_json",)),
     Fence(
         "msgspec",
         (
-            "millpond._core.exact_decimals",
-            "millpond._core.older_records",
-            "millpond._core.stored_values",
-            "millpond._core.type_tags",
-            "millpond._core.typed_json",
+            "millpond._serde.exact_decimals",
+            "millpond._serde.older_records",
+            "millpond._core.tables.stored_values",
+            "millpond._serde.type_tags",
+            "millpond._serde.typed_json",
             "millpond._jobs",
             "millpond.tasks",
             "millpond.django",
@@ -343,7 +337,7 @@ FENCES: Final = (
     Fence(
         "cramjam",
         (
-            "millpond.wire.compression",
+            "millpond.wire.records.compression",
             "millpond_gateway.kafka.protocol.compression",
         ),
     ),

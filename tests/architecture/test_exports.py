@@ -17,7 +17,7 @@ from tests.architecture.rules import module_at
 from tests.architecture.surface import MODULES, PUBLIC, exported_by
 
 RELEASED = set(Path(__file__).with_name("released_modules.txt").read_text().split())
-"""Internal modules that a release has had without an underscore. They stay, and no others join them."""
+"""Internal modules that a release has had without an underscore. No others join them."""
 INTERNAL = ("millpond.cli.", "millpond.wire.", "millpond.v1.", "millpond.django.migrations.")
 """Packages that are internal as a whole, so that their modules need no underscore."""
 

@@ -7,7 +7,7 @@ from millpond._core.backup import snapshot as snapshot_of_backup
 from millpond._core.mirror import head
 from millpond._local.up import cluster_file
 from millpond.wire import feature_levels
-from millpond.wire.header import MAGIC_COLUMNS
+from millpond.wire.records.header import MAGIC_COLUMNS
 from millpond_broker.core import coordination
 from millpond_broker.core.metadata import snapshot
 from millpond_broker.core.schedules import messages

@@ -31,7 +31,7 @@ def test_the_source_tree_obeys_the_rules(check: Check, tree) -> None:
 def test_the_rules_look_at_the_tree(tree) -> None:
     """An empty tree would obey everything."""
     names = {module.name for module in tree}
-    assert {"millpond.wire.batch", "millpond_broker.storage.log", "millpond.cli"} <= names
+    assert {"millpond.wire.records.batch", "millpond_broker.storage.log", "millpond.cli"} <= names
 
 
 def test_every_crossing_is_in_use(tree) -> None:
@@ -219,7 +219,7 @@ VALID: list[tuple[Check, str, str]] = [
     (
         rules.check_layers,
         SDK,
-        "from millpond.wire.record import Record",
+        "from millpond.wire.records.record import Record",
     ),
     (rules.check_layers, PRODUCER, "from millpond.client import Client\nfrom . import consumer"),
     (rules.check_layers, CLI, "from millpond import __version__, connect"),

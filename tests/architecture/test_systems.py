@@ -15,10 +15,10 @@ from tests.architecture.rules import Module
 
 ROOT = Path(__file__).parents[2]
 HOMES = (
-    "millpond._system",
+    "millpond._platform.system",
     "millpond_broker.platforms",
     "millpond_gateway.shared.platforms",
-    "millpond._systemd",
+    "millpond._platform.systemd",
 )
 """The last is what only Linux has, and brokers and commands share."""
 

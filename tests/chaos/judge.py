@@ -10,8 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, Protocol
 
-from millpond._core.history.checker import check
-from millpond._core.history.operations import INVOKE, OK, Operation, Poll, Send, from_lines, to_lines
+from millpond.cli.history.checker import check
+from millpond.cli.history.operations import INVOKE, OK, Operation, Poll, Send, from_lines, to_lines
 
 FRESH: Final = "fresh"
 """The process that reads everything at the end, and knows nothing else."""

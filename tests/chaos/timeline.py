@@ -20,8 +20,8 @@ from typing import Any, Final
 import grpc.aio
 
 from millpond._core.cluster_view import PartitionView
-from millpond._transport.channel import Link
-from millpond._transport.convert import update_of
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.convert import update_of
 from millpond.v1 import metadata_pb2
 
 METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TextIO
 
 import millpond
-from millpond._core.history.operations import FAIL, INFO, INVOKE, OK, Assign, Operation, Poll, Refused, Send
+from millpond.cli.history.operations import FAIL, INFO, INVOKE, OK, Assign, Operation, Poll, Refused, Send
 from millpond.client import Client
 from millpond.errors import MillpondError, OffsetOutOfRange, Outcome
 from tests.chaos import jobs

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from millpond._core.history.operations import Crash
+from millpond.cli.history.operations import Crash
 from tests.chaos.containers import ChaosError
 from tests.chaos.judge import write_history
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from millpond._core.queue_settings import QUEUE_SETTINGS, QueueChanges, QueueSettings
+from millpond._core.admin.queue_settings import QUEUE_SETTINGS, QueueChanges, QueueSettings
 from millpond.admin.queues import new_webhook_secret
 from millpond.errors import InvalidConfig
 from millpond_broker.core.queues import settings as in_broker

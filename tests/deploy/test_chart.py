@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 from deploy.address import image_of
-from millpond._definitions.reading import read
 from millpond.cli.commands import apply, backup, gateway, mirror
+from millpond.cli.definitions.reading import read
 from millpond_broker.config import load
 from tests.support.recipes import recipe
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from millpond.wire.batch import decode_batch, encode_batch
-from millpond.wire.compression import Codec
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import decode_batch, encode_batch
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions

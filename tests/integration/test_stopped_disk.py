@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.platforms import OsFileSystem
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import FILES_SYNCED_ONE_BY_ONE_MAX, GroupCommit

@@ -101,7 +101,14 @@ def test_the_wheel_holds_all_packages_their_type_markers_and_the_licence(wheel: 
 def test_the_package_loads_the_standard_library_only(bare: Path) -> None:
     modules = loaded_by(bare / "python", "import millpond")
     assert foreign(modules) == {"millpond"}
-    assert ours(modules) == {"millpond", "millpond._lazy", "millpond.wire", "millpond.wire.record"}
+    assert ours(modules) == {
+        "millpond",
+        "millpond._platform",
+        "millpond._platform.lazy",
+        "millpond.wire",
+        "millpond.wire.records",
+        "millpond.wire.records.record",
+    }
     assert foreign(loaded_by(bare / "python", "import millpond.sync")) == {"millpond"}
 
 
@@ -114,7 +121,15 @@ def test_a_client_loads_the_admin_client_only_when_that_is_used() -> None:
 def test_the_command_loads_the_standard_library_only(bare: Path) -> None:
     modules = loaded_by(bare / "python", "from millpond.cli import main; main(['--help'])")
     assert foreign(modules) == {"millpond"}
-    expected = {"_lazy", "_system", "cli", "wire", "wire.record"}
+    expected = {
+        "_platform",
+        "_platform.lazy",
+        "_platform.system",
+        "cli",
+        "wire",
+        "wire.records",
+        "wire.records.record",
+    }
     assert ours(modules) == {"millpond", *(f"millpond.{name}" for name in expected)}
 
 

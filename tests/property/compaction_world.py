@@ -16,9 +16,9 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, Producer, decode_batch, encode_batch
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import ANONYMOUS, Producer, decode_batch, encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.storage.producer_state import BATCHES_REMEMBERED
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningReport, clean
 from millpond_broker.storage.log import Log, LogOptions

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.core.transactions import machine
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction

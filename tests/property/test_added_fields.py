@@ -21,14 +21,14 @@ import pytest
 from msgspec import Raw
 
 from millpond import Json
-from millpond._core.typed_json import schemas_of
+from millpond._serde.typed_json import schemas_of
 from millpond.tasks._values.restoring import restored_value
 from millpond.tasks._values.shape import decode_shape
 from millpond.tasks._values.storing import stored_value
 from millpond.tasks.signature import Signature
-from millpond.wire.avro.from_json_schema import avro_schema_of
-from millpond.wire.avro.reading import Reader
-from millpond.wire.avro.schema import parse
+from millpond.wire.schemas.avro.from_json_schema import avro_schema_of
+from millpond.wire.schemas.avro.reading import Reader
+from millpond.wire.schemas.avro.schema import parse
 from millpond_broker.schemas.checker import avro, json_schema
 from millpond_broker.schemas.checker.messages import ResolvedSchema
 from tests.support.seeds import seeds

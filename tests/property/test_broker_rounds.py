@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import CorruptBatch, OutOfOrderSequence, QueueFull
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers.port import Purpose
 from millpond_broker.serving.produce_admission import Batch

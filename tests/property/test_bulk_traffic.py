@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 from millpond_broker.core.replication import bulk_window
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.serving import bulk_queue, fetch, produce_admission

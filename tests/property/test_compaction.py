@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from millpond.wire.batch import Batch, seal
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.batch import Batch, seal
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.core.storage import compaction
 from millpond_broker.core.storage.key_map import KeyMap
 from millpond_broker.core.storage.producer_state import Producers

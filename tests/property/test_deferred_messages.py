@@ -9,8 +9,8 @@ from contextvars import Context
 import pytest
 
 from millpond.errors import BrokerNotReady, UnsupportedFormat
-from millpond.wire import compression
 from millpond.wire.partitioner import partition_for
+from millpond.wire.records import compression
 from millpond_broker.core.cluster.internal_topics import QUEUES
 from millpond_broker.queues import transfers
 from tests.property.damaging import damage

@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.wire.batch import decode_batch, encode_batch, parse_batch
-from millpond.wire.compression import Codec
-from millpond.wire.excerpts import Unpacked
 from millpond.wire.ranges import ranges_of
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import decode_batch, encode_batch, parse_batch
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.excerpts import Unpacked
+from millpond.wire.records.record import Headers
 from millpond_broker.queues import unpacked
 
 BLOBS = st.none() | st.binary(max_size=3)

@@ -25,9 +25,9 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from millpond.wire.batch import Batch, decode_batch, encode_batch
 from millpond.wire.errors import Outcome, StorageFailed, StorageFull
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch, decode_batch, encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions, PendingSync
 from millpond_broker.storage.replica import parse_push

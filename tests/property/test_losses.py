@@ -15,7 +15,7 @@ from millpond._transport.gateways.consumer import GroupOffset, set_offsets
 from millpond.backup import back_up, restore
 from millpond.backup._copying import Copier
 from millpond.errors import OffsetOutOfRange, TransactionAborted
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.queues.dead_letters import DeadLetters
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.mixed.admins import MemoryStore

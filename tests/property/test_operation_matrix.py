@@ -13,10 +13,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from millpond._core.scans import cursor_of
+from millpond._core.admin.scans import cursor_of
 from millpond.admin import Admin
 from millpond.errors import InvalidConfig, InvalidRequest, QueueFull
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.sim.cluster.script import play
 
 QUEUE = ("jobs", "workers")

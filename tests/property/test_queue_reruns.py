@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from millpond._transport.admin import work
-from millpond._transport.retry import Retry
+from millpond._transport.connection.retry import Retry
 from millpond.errors import BrokerNotReady, InvalidRequest, NotLeader, OperationTimeout
 from millpond.wire.errors import Outcome
 from millpond_broker.queues import service

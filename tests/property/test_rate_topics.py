@@ -12,7 +12,7 @@ from functools import partial
 
 import pytest
 
-from millpond._core.queue_settings import QUEUE_SETTINGS
+from millpond._core.admin.queue_settings import QUEUE_SETTINGS
 from millpond._jobs.call import Options, TaskInfo, call_of
 from millpond.admin import Admin
 from millpond.admin.queues import new_webhook_secret

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from millpond._core.rebalance import plan
-from millpond.wire.record import TopicPartition
+from millpond._core.admin.rebalance import plan
+from millpond.wire.records.record import TopicPartition
 
 Layout = dict[TopicPartition, tuple[int, ...]]
 SEEDS = range(60)

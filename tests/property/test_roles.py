@@ -12,8 +12,8 @@ from millpond.errors import ClusterReadOnly, InvalidRequest, TransactionAborted
 from millpond.receipts import Outcome
 from millpond.tasks import TaskAdmin
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.batch import Producer, encode_batch
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Producer, encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.replication.leader import Acks
 from tests.sim.cluster.roles import as_mirror, batch_at, restore, set_role

@@ -9,7 +9,7 @@ import pytest
 import millpond
 from millpond._core.producer.accumulator import Preferred
 from millpond._streams.notices import SIGNS_KEY
-from millpond._transport.watch import WATCH_FIRST_SECONDS
+from millpond._transport.connection.watch import WATCH_FIRST_SECONDS
 from millpond.backup import back_up
 from millpond_broker.access.identity import Identity
 from tests.sim.cluster import calls

@@ -11,8 +11,8 @@ from millpond._transport.backup.restoring import set_positions
 from millpond.errors import ClusterReadOnly, CorruptBatch, InvalidRequest, MirrorFenced, OffsetOutOfRange
 from millpond.receipts import Outcome
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.batch import Producer
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Producer
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.metadata.apply import apply, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import DeleteTopic, Envelope

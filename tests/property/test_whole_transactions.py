@@ -5,13 +5,13 @@ from contextlib import suppress
 
 import pytest
 
-from millpond import _table_reader
+from millpond._api import table_reader
 from millpond._transport.backup import calls
 from millpond._transport.consumer import whole_ends
 from millpond.backup import _scope as scope
 from millpond.backup import back_up, restore
 from millpond.errors import BrokerNotReady
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.sim.cluster.script import play, state_of, within
 from tests.sim.mixed.admins import MemoryStore
 
@@ -47,7 +47,7 @@ async def move_leader(world, client, number):
 
 
 def test_a_table_does_not_begin_to_load_for_ever(monkeypatch):
-    monkeypatch.setattr(_table_reader, "HELD_BYTES_MAX", -1)
+    monkeypatch.setattr(table_reader, "HELD_BYTES_MAX", -1)
 
     async def story(world, client):
         await transfer(await accounts(client), b"old")

@@ -12,7 +12,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from millpond.wire.batch import (
+from millpond.wire.errors import CorruptBatch, InvalidGroupName, InvalidTopicName, UnsupportedFormat
+from millpond.wire.names import check_group_name, check_topic_name
+from millpond.wire.records.batch import (
     Batch,
     Producer,
     declared_body_bytes,
@@ -22,11 +24,10 @@ from millpond.wire.batch import (
     parse_batch,
     seal,
 )
-from millpond.wire.columns import Columns, decode_columns, encode_columns
-from millpond.wire.compression import Codec, compress, decompress
-from millpond.wire.errors import CorruptBatch, InvalidGroupName, InvalidTopicName, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
-from millpond.wire.header import (
+from millpond.wire.records.columns import Columns, decode_columns, encode_columns
+from millpond.wire.records.compression import Codec, compress, decompress
+from millpond.wire.records.frame import FRAME_BYTES, check_frame, pack_frame
+from millpond.wire.records.header import (
     CRC_START,
     HEADER_BYTES,
     LENGTH_END,
@@ -34,8 +35,7 @@ from millpond.wire.header import (
     check_header,
     parse_header,
 )
-from millpond.wire.names import check_group_name, check_topic_name
-from millpond.wire.record import NO_HEADERS, Headers, Record
+from millpond.wire.records.record import NO_HEADERS, Headers, Record
 from tests.support.seeds import IS_SEARCH
 
 REFUSED = (CorruptBatch, UnsupportedFormat)

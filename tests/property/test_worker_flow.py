@@ -8,8 +8,7 @@ from collections import Counter
 import pytest
 
 from millpond._core.worker import prefetcher, tier
-from millpond._transport import receiving
-from millpond._transport.worker import streams
+from millpond._transport.worker import receiving, streams
 from millpond.errors import CorruptBatch, InvalidConfig
 from millpond_broker.core.queues.placement import successors
 from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, RateShares

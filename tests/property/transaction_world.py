@@ -10,8 +10,8 @@ import random
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.records.batch import Batch, Producer, encode_batch
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.transactions import log as core_log
 from millpond_broker.core.transactions import requests as r

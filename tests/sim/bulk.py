@@ -17,8 +17,8 @@ from dataclasses import dataclass
 
 from msgspec import Raw
 
-from millpond._background import Tasks
 from millpond._jobs.call import TaskCall
+from millpond._platform.background import Tasks
 from millpond.tasks import App, Current
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._working.budgets import Budget

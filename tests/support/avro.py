@@ -6,7 +6,7 @@ import struct
 from copy import deepcopy
 from itertools import count
 
-from millpond.wire.avro.schema import PRIMITIVES
+from millpond.wire.schemas.avro.schema import PRIMITIVES
 
 LOGICAL = [
     {"type": "int", "logicalType": "date"},

@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
-from millpond.wire._loading import loading
+from millpond._platform.loading import loading
 
 BLOCK_BYTES: Final = 128 << 10
 """What comes into the page cache at once: Linux's default read-ahead."""

@@ -6,8 +6,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from millpond._transport.fast_keys import check_out_route
-from millpond._transport.socket_pool import Exchange, PooledSocket
+from millpond._transport.connection.socket_pool import Exchange, PooledSocket
+from millpond._transport.tables.fast_keys import check_out_route
 from tests.support.waiting import block_until
 
 WARM_TOPIC = "warm-up"

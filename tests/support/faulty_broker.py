@@ -14,7 +14,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from millpond.wire._loading import loading
+from millpond._platform.loading import loading
 
 with loading():
     from millpond_broker import app, cluster_setup

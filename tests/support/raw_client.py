@@ -17,8 +17,8 @@ from millpond.v1 import (
     offsets_pb2,
     produce_pb2,
 )
-from millpond.wire.batch import ANONYMOUS, Producer, decode_batch, encode_batch, parse_batch
-from millpond.wire.header import parse_header
+from millpond.wire.records.batch import ANONYMOUS, Producer, decode_batch, encode_batch, parse_batch
+from millpond.wire.records.header import parse_header
 from millpond_broker.system import SystemClock
 
 ERROR_KEY = "millpond-error-bin"

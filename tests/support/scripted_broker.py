@@ -16,6 +16,7 @@ from millpond._core.consumer.cursor import FetchAsk, FetchFrom
 from millpond._local.ports import free_ports
 from millpond.v1 import admin_pb2, errors_pb2, fetch_pb2, metadata_pb2, offsets_pb2
 from millpond.wire.errors import MillpondError, TopicExists
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from tests.support.fakes.leader import TOPIC_ID, Leader, Log
 
 
@@ -45,6 +46,7 @@ class ScriptedBroker:
         self.others: list[metadata_pb2.Broker] = []
         """Of its cluster, as it says."""
         self.cluster_id = b"c" * 16
+        self.feature_level = FEATURE_LEVEL
         self.told_by = 0
         """Who it says to be; 0: it is too old to say."""
         self.unheard_ms = 0
@@ -167,6 +169,7 @@ class ScriptedBroker:
             cluster_id=self.cluster_id,
             version=self.version,
             controller_id=1,
+            current_feature_level=self.feature_level,
             brokers=[broker, *self.others],
             topics=[topic] if self.topics else [],
             batch_bytes_max=4 << 20,

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from millpond.wire._loading import loading
+from millpond._platform.loading import loading
 
 MARKER: Final = re.compile(rb"marker-[0-9a-f]{8}")
 """Only writes that contain such a string are recorded."""

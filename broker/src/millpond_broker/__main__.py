@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from millpond.wire._loading import loading
+from millpond._platform.loading import loading
 
 if __name__ == "__main__":
     with loading():

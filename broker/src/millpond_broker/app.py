@@ -25,9 +25,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from millpond import __version__, _systemd
-from millpond.wire._loading import loading
-from millpond.wire.allocator import keep_freed_memory
+from millpond import __version__
+from millpond._platform import systemd
+from millpond._platform.allocator import keep_freed_memory
+from millpond._platform.loading import loading
 from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError
 from millpond_broker.access.admin_token import read_first_token
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
@@ -276,11 +277,11 @@ async def _keep_history(broker: Broker) -> None:
 
 async def _feed_watchdog() -> None:
     """Tell systemd that the event loop still runs, until cancelled. systemd restarts a broker that hangs."""
-    seconds_max = _systemd.watchdog_seconds()
+    seconds_max = systemd.watchdog_seconds()
     if seconds_max is None:
         return
     while True:
-        _systemd.notify(_systemd.ALIVE)
+        systemd.notify(systemd.ALIVE)
         await next_tick(seconds_max / SIGNS_OF_LIFE)
 
 
@@ -499,7 +500,7 @@ def _announce_ready(broker_id: int, client: str, peer: str, http: str) -> None:
     """Tell the parent process that the broker is ready: by a line on stdout, and by a notification to
     systemd.
     """
-    _systemd.notify(_systemd.READY)
+    systemd.notify(systemd.READY)
     line = {"event": "ready", "broker": broker_id, "client": client, "peer": peer, "http": http}
     sys.stdout.write(json.dumps(line) + "\n")
     sys.stdout.flush()

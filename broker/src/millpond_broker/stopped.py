@@ -32,7 +32,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     StorageFailed,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.access import admin_token
 from millpond_broker.app import assemble
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker

@@ -21,8 +21,8 @@ from millpond.errors import InvalidConfig
 from millpond.gateways import listening_socket
 from millpond_gateway.http.app import make_app
 from millpond_gateway.http.bodies import BodyBudget
-from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.gateway import Gateway, Gateways
+from millpond_gateway.http.origin_checks import Callers
 from millpond_gateway.http.readers import OPEN_MAX
 from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server

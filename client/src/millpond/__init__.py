@@ -8,19 +8,19 @@ dependencies, are imported on first use.
 
 from typing import TYPE_CHECKING, Any
 
-from millpond._lazy import at_first_use
-from millpond.wire.record import Headers, Record, TopicPartition
+from millpond._platform.lazy import at_first_use
+from millpond.wire.records.record import Headers, Record, TopicPartition
 
 if TYPE_CHECKING:
     from millpond import errors as errors
     from millpond import sync as sync
     from millpond._core.consumer.arrow import ArrowRecords
     from millpond._core.consumer.record_batch import RecordBatch
-    from millpond._core.key_forms import Plain
-    from millpond._core.keys.entries import Entry, Write
-    from millpond._core.serdes import Serde, SerdeContext
-    from millpond._core.type_serdes import JsonUnion
-    from millpond._core.typed_json import Json
+    from millpond._core.tables.keys.entries import Entry, Write
+    from millpond._serde.key_forms import Plain
+    from millpond._serde.serdes import Serde, SerdeContext
+    from millpond._serde.type_serdes import JsonUnion
+    from millpond._serde.typed_json import Json
     from millpond.changes import Changes
     from millpond.client import Client, connect
     from millpond.consumer import Consumer
@@ -89,26 +89,26 @@ _AT_FIRST_USE = {
     "Consumer": "millpond.consumer",
     "Delivery": "millpond.producer",
     "Duration": "millpond.wire.durations",
-    "Json": "millpond._core.typed_json",
-    "JsonUnion": "millpond._core.type_serdes",
-    "Entry": "millpond._core.keys.entries",
+    "Json": "millpond._serde.typed_json",
+    "JsonUnion": "millpond._serde.type_serdes",
+    "Entry": "millpond._core.tables.keys.entries",
     "LazyTable": "millpond.lazy_table",
     "Message": "millpond.worker",
     "MillpondError": "millpond.wire.errors",
-    "Plain": "millpond._core.key_forms",
+    "Plain": "millpond._serde.key_forms",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",
     "RemoteFailure": "millpond.runner",
     "Runner": "millpond.runner",
     "Scheduled": "millpond.schedules",
     "SendResult": "millpond.producer",
-    "Serde": "millpond._core.serdes",
-    "SerdeContext": "millpond._core.serdes",
+    "Serde": "millpond._serde.serdes",
+    "SerdeContext": "millpond._serde.serdes",
     "Table": "millpond.table",
     "Transaction": "millpond.transaction",
     "VersionConflict": "millpond.wire.errors",
     "Worker": "millpond.worker",
-    "Write": "millpond._core.keys.entries",
+    "Write": "millpond._core.tables.keys.entries",
     "connect": "millpond.client",
 }
 """The names that are imported at their first use, each with its module. Many need grpc and protobuf."""

@@ -1,6 +1,6 @@
 """The changes that a transaction can make: records, scheduled messages and table updates.
 
-`Changes` only buffers them. `millpond.transaction` and `millpond.processing` write them at the commit.
+`Changes` only buffers them. `millpond.transaction` and `millpond._api.processing` write them at the commit.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from millpond._transport.producer.expiry import expiring
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
 from millpond.wire.companions import Priority
 from millpond.wire.durations import Duration
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 from millpond.wire.trace_context import context_in, with_context
 
 __all__ = ["CHANGES_MAX", "SCHEDULED_TOGETHER", "Changes"]

@@ -12,18 +12,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
-from millpond._core.keys.entries import check_lazy_options
 from millpond._core.option_names import with_checked_options
-from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
+from millpond._core.tables.keys.entries import check_lazy_options
 from millpond._runtime import at_exit
 from millpond._runtime.leaving import Delivering
 from millpond._runtime.opening import not_open
 from millpond._runtime.signatures import shows_options_of
-from millpond._transport.authorization import Authorization, authorization_of
-from millpond._transport.connection import Connection
-from millpond._transport.default_address import default_bootstrap
-from millpond._transport.keys import KeyStreams
-from millpond._transport.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
+from millpond._serde.serdes import Deserializer, Key, MaybeNone, Serializer, Value
+from millpond._transport.connection.authorization import Authorization, authorization_of
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.default_address import default_bootstrap
+from millpond._transport.connection.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
+from millpond._transport.tables.keys import KeyStreams
 from millpond.consumer import Consumer, ConsumerOptions
 from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer
 from millpond.lazy_table import LazyTable

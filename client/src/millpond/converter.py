@@ -15,8 +15,8 @@ from millpond.admin.schemas import Schema
 from millpond.client import Client
 from millpond.serde import avro_type, referenced_schemas, subject_owner
 from millpond.wire.errors import InvalidRecord, MillpondError, UnknownSchema, UnknownTopic
-from millpond.wire.json_codecs import AvroCodec, JsonCodec, JsonSchemaCodec, ProtobufCodec
-from millpond.wire.schemas import SCHEMAS_TOPIC, unframed
+from millpond.wire.schemas.framing import SCHEMAS_TOPIC, unframed
+from millpond.wire.schemas.json_codecs import AvroCodec, JsonCodec, JsonSchemaCodec, ProtobufCodec
 
 __all__ = ["JsonConverter"]
 

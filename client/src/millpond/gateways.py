@@ -15,18 +15,19 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from millpond._core.admin.queue_settings import QUEUE_SETTINGS
+from millpond._core.admin.tolerance import FaultTolerance, fault_tolerance
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.producer.accumulator import HashedPartition
-from millpond._core.queue_settings import QUEUE_SETTINGS
 from millpond._core.queue_topics import with_priorities
-from millpond._core.tolerance import FaultTolerance, fault_tolerance
 from millpond._jobs.status import JobInfo, View
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
-from millpond._transport.authorization import NoToken, SharedToken
+from millpond._transport.connection.authorization import NoToken, SharedToken
+from millpond._transport.connection.tls import ClientTls, tls_files
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
 from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
 from millpond._transport.gateways.consumer import set_offsets as _set_offsets
@@ -38,6 +39,7 @@ from millpond._transport.gateways.logins import TICKETS_MAX, CheckedLogins, Logi
 from millpond._transport.gateways.logins import check_logins as _check_logins
 from millpond._transport.gateways.producer import TransactionDelegate, TransactionName
 from millpond._transport.gateways.reading import BatchReader, Read
+from millpond._transport.gateways.sign_in import Provider, ProviderSignIn, ScramExchange
 from millpond._transport.gateways.transactions import (
     ActiveProducer,
     DelegatedTransaction,
@@ -46,14 +48,21 @@ from millpond._transport.gateways.transactions import (
 )
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
 from millpond._transport.producer.expiry import expiring
-from millpond._transport.sign_in import Provider, ProviderSignIn, ScramExchange
-from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.consumer import Consumer
 from millpond.table import Table
 from millpond.tasks._rules.batches import find_batch, jobs_in
 from millpond.tasks._rules.describing import described
-from millpond.wire.batch import (
+from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
+from millpond.wire.credentials import JWT_BYTES_MAX, issuer_of, without_secrets
+from millpond.wire.demand import uncounted
+from millpond.wire.durations import Duration, in_seconds
+from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
+from millpond.wire.mqtt_rights import covers, is_ordinary
+from millpond.wire.names import is_reserved_name
+from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, lineage_of, topic_mark_of
+from millpond.wire.positions import CUT, positions_in
+from millpond.wire.records.batch import (
     Batch,
     DecodedBatch,
     declared_body_bytes,
@@ -62,20 +71,11 @@ from millpond.wire.batch import (
     decode_times,
     encode_batch,
 )
-from millpond.wire.batch import Producer as BatchProducer
-from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
-from millpond.wire.compression import Codec, compress
-from millpond.wire.credentials import JWT_BYTES_MAX, issuer_of, without_secrets
-from millpond.wire.demand import uncounted
-from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
-from millpond.wire.header import Attributes
-from millpond.wire.lz4_frames import measure_lz4
-from millpond.wire.mqtt_rights import covers, is_ordinary
-from millpond.wire.names import is_reserved_name
-from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, lineage_of, topic_mark_of
-from millpond.wire.positions import CUT, positions_in
-from millpond.wire.record import Headers, TopicPartition
+from millpond.wire.records.batch import Producer as BatchProducer
+from millpond.wire.records.compression import Codec, compress
+from millpond.wire.records.header import Attributes
+from millpond.wire.records.lz4_frames import measure_lz4
+from millpond.wire.records.record import Headers, TopicPartition
 from millpond.wire.replies import is_built_in
 from millpond.wire.uptime import Span, Uptime
 

@@ -26,7 +26,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
-from millpond._background import Tasks
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.assignment import Assignment, InHand
@@ -45,11 +45,11 @@ from millpond._core.consumer.options import check_group, checked_group_durations
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.mistaken_times import check_not_future, checked_offset
-from millpond._core.retry import Deadline
+from millpond._platform.background import Tasks
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, HasPart, part_of
 from millpond._transport.admin.offsets import epochs_for, past_the_end
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.callbacks import Callbacks
@@ -68,7 +68,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     caused,
 )
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 __all__ = ["GroupConsumer"]

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Generic, TypeVar
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
-from millpond._core.keys.coding import Coding
-from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
-from millpond._core.keys.router import LostRound, RoutedCall, check_indexed
-from millpond._core.retry import Deadline
-from millpond._core.serdes import Deserializer, Serializer
+from millpond._core.tables.keys.coding import Coding
+from millpond._core.tables.keys.entries import Entry, Write, checked_version, outcomes_of
+from millpond._core.tables.keys.router import LostRound, RoutedCall, check_indexed
 from millpond._runtime.opening import Openable
-from millpond._transport.connection import Connection
-from millpond._transport.keys import KeyStreams
+from millpond._serde.serdes import Deserializer, Serializer
+from millpond._transport.connection.connection import Connection
+from millpond._transport.tables.keys import KeyStreams
 from millpond.wire.durations import Duration
 from millpond.wire.errors import MillpondError, VersionConflict
 from millpond.wire.keys import ABSENT

@@ -11,20 +11,20 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeVar
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._core.receipts import Receipt
-from millpond._core.retry import Deadline
 from millpond._core.worker.messages import checked_reason, delay_of
-from millpond._transport import receiving
-from millpond._transport.connection import Connection
-from millpond._transport.receiving import ATTEMPT_SECONDS, VERDICTS, LeasedMessage, QueuePartition
-from millpond._transport.retry import Retry
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry
+from millpond._transport.worker import receiving
+from millpond._transport.worker.receiving import ATTEMPT_SECONDS, VERDICTS, LeasedMessage, QueuePartition
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
 from millpond.wire.names import check_group_name
-from millpond.wire.record import Record, TopicPartition, mark_steering
+from millpond.wire.records.record import Record, TopicPartition, mark_steering
 
 __all__ = ["Outcome", "Receipts", "Received", "is_receipt"]
 

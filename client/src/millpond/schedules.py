@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final
 
+from millpond._core.admin.scans import Cursor, Scan
+from millpond._core.backoff import Deadline
 from millpond._core.queue_messages import ScheduledMessage as ScheduledMessage  # noqa: PLC0414 - its public place
-from millpond._core.retry import Deadline
-from millpond._core.scans import Cursor, Scan
 from millpond._core.schedule_times import when_of
 from millpond._transactions.parts import AnyProducer, part_of
 from millpond._transport.admin.metadata import catch_up
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.producer import scheduling
 from millpond._transport.producer.expiry import expiring_at
 from millpond._transport.producer.staging import Staging

@@ -18,25 +18,25 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
-from millpond._core.avro_branches import has_ambiguous_union, with_named_branches
-from millpond._core.avro_dates import with_whole_dates
-from millpond._core.models import aliases_of, is_model, pydantic_config, union_members
-from millpond._core.nested_times import with_plain_times
-from millpond._core.serdes import SerdeContext
-from millpond._core.typed_json import Json, classes_in
-from millpond._core.unknown_fields import unwritten_key
+from millpond._serde.avro_branches import has_ambiguous_union, with_named_branches
+from millpond._serde.avro_dates import with_whole_dates
+from millpond._serde.models import aliases_of, is_model, pydantic_config, union_members
+from millpond._serde.nested_times import with_plain_times
+from millpond._serde.serdes import SerdeContext
+from millpond._serde.typed_json import Json, classes_in
+from millpond._serde.unknown_fields import unwritten_key
 from millpond._transport.admin.schemas import ask_now
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion
 from millpond.client import Client
-from millpond.wire.avro.from_json_schema import avro_schema_of
-from millpond.wire.avro.reading import Reader
-from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRecord, UnknownSchema
-from millpond.wire.protobuf import name_at, position_of
-from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed
+from millpond.wire.schemas.avro.from_json_schema import avro_schema_of
+from millpond.wire.schemas.avro.reading import Reader
+from millpond.wire.schemas.avro.schema import Type, document_of, parse
+from millpond.wire.schemas.framing import Framed, Kind, framed, position_in, reference_key, unframed
+from millpond.wire.schemas.protobuf import name_at, position_of
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -201,7 +201,7 @@ class JsonSchema(_SchemaSerde[T]):
         register: bool = False,
         ignore_tags: bool = False,
     ) -> None:
-        from millpond.wire import json_schema  # noqa: PLC0415 - needs the extra
+        from millpond.wire.schemas import json_schema  # noqa: PLC0415 - needs the extra
 
         self._model: Json[Any] | None = Json(schema, ignore_tags=ignore_tags) if is_model(schema) else None
         self._checks_names = self._model is not None and not ignore_tags
@@ -245,7 +245,7 @@ class JsonSchema(_SchemaSerde[T]):
         return value
 
     def _check_writer(self, schema_id: int) -> None:
-        from millpond._core.type_tags import check_tag, is_class_name  # noqa: PLC0415 - it imports msgspec
+        from millpond._serde.type_tags import check_tag, is_class_name  # noqa: PLC0415 - it imports msgspec
 
         assert self._model is not None, "only a class has a name to compare"
         if (schema := self._schema_by_id(schema_id)) is not None:

@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate
 from typing import Any, Final
 
-from millpond._background import Tasks
 from millpond._core.counters import SECONDS, Counters
 from millpond._core.exposition import family, histogram, sample
-from millpond._transport.connection import Connection
+from millpond._platform.background import Tasks
+from millpond._transport.connection.connection import Connection
 
 __all__ = ["ClientStats"]
 

@@ -3,7 +3,7 @@
 Each key in the topic is a dictionary key, and its latest record holds the value. Opening a table loads the
 whole topic; a background task then applies later writes from any client.
 
-Three parts work together. `_table_reader` decides which batches may become visible (rules 62 and 63). A
+Three parts work together. `_api.table_reader` decides which batches may become visible (rules 62 and 63). A
 `TableValues` holds the keys and values. `Table` applies the batches, writes, and calls `on_change`.
 """
 
@@ -30,16 +30,16 @@ from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final, Generic, TypeVar
 
-from millpond._background import Tasks
+from millpond._api.table_conflicts import ConflictSearch
+from millpond._api.table_reader import RETRY_SECONDS, ReadAgain, TableReader
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, Refused, decode_own_batch, open_batch
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.draft import current_draft, differs
-from millpond._core.retry import Deadline
 from millpond._core.scopes import entered
-from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with, table_key_deserializer
-from millpond._core.stored_values import (
+from millpond._core.tables.stored_values import (
     Stored,
     UnreadableKeys,
     changed_value,
@@ -49,11 +49,11 @@ from millpond._core.stored_values import (
     value_serdes,
     values_of,
 )
-from millpond._core.table_values import TableValues
+from millpond._core.tables.table_values import TableValues
+from millpond._platform.background import Tasks
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.opening import Openable
-from millpond._table_conflicts import ConflictSearch
-from millpond._table_reader import RETRY_SECONDS, ReadAgain, TableReader
+from millpond._serde.serdes import Deserializer, SerdeContext, Serializer, decode_with, table_key_deserializer
 from millpond._transactions.participant import Commit
 from millpond._transactions.parts import HasPart, part_of
 from millpond._transactions.tables import Conflict, TablePart
@@ -61,10 +61,9 @@ from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion
 from millpond._transport.backup.records import Diverged
-from millpond._transport.connection import Connection
-from millpond._transport.retry import is_transient
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import is_transient
 from millpond.producer import Producer
-from millpond.wire.batch import Batch
 from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -76,7 +75,8 @@ from millpond.wire.errors import (
     Outcome,
 )
 from millpond.wire.needs import Need
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.record import TopicPartition
 
 __all__ = ["Table"]
 

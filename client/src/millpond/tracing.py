@@ -21,18 +21,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
-from millpond._background import Tasks
 from millpond._core.tracing import Span, Tracer, broker_spans
+from millpond._platform.background import Tasks
 from millpond._tracing.current import RealEnvironment, within
 from millpond._tracing.otlp import Collector
 from millpond._tracing.span_file import SpanFile, print_spans
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.topics import create_topic
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.producer import Producer
 from millpond.wire.companions import TRACES
 from millpond.wire.errors import InvalidConfig, MillpondError, TopicExists, UnknownTopic
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.trace_context import parse
 
 __all__ = ["Span", "Tracing", "continuing"]

@@ -18,17 +18,17 @@ from typing import Final, Generic, Literal, TypedDict, TypeVar, Unpack
 
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.priorities import Priorities, weights_of
-from millpond._core.serdes import Deserializer
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
 from millpond._runner.polling import check_on_bad_record, checked_max_messages, readable_only
 from millpond._runner.running import RunOptions, validate_run_arguments
 from millpond._runner.termination import on_sigterm
 from millpond._runtime.opening import Openable
+from millpond._serde.serdes import Deserializer
 from millpond._tracing.current import in_trace
 from millpond._transactions.parts import HasPart, WorkerPart
 from millpond._transport.admin.metadata import catch_up
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.worker.message_source import MessageSource
 from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies

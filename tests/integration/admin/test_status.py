@@ -15,7 +15,7 @@ from millpond._core.cluster_view import NotReady
 from millpond._local.ports import free_ports
 from millpond._transport.admin import metadata
 from millpond._transport.admin import status as survey
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.errors import BrokerNotReady, ClientClosed, ClusterUnavailable, InternalError, MillpondError
 from millpond.v1 import metadata_pb2
 from tests.support.awake import awake
@@ -28,7 +28,9 @@ Pair = tuple[ScriptedBroker, ScriptedBroker]
 @pytest_asyncio.fixture
 async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     """Broker 1 and broker 2 of one cluster. A client is told of broker 1."""
-    monkeypatch.setattr("millpond._transport.search.COMPARE_SECONDS", 60.0)  # the first address is watched
+    monkeypatch.setattr(
+        "millpond._transport.connection.search.COMPARE_SECONDS", 60.0
+    )  # the first address is watched
     one, two = ScriptedBroker(), ScriptedBroker()
     one.told_by, two.told_by = 1, 2
     # Each says to be broker 1 in its list, too, as scripted: what counts is who is asked where.

@@ -14,7 +14,7 @@ from millpond._transport.backup import calls, restoring
 from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidRequest
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.queues import backup
 from millpond_broker.rpc import backup as rpc
 from tests.support.served_broker import serving

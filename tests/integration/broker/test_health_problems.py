@@ -14,7 +14,7 @@ import pytest
 
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.replication.isr import CommittedPartitionState, IsrTracker, Member
 from millpond_broker.observe.logs import JsonLines

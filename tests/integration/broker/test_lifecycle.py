@@ -10,9 +10,9 @@ import grpc
 import pytest
 
 from millpond.v1 import metadata_pb2, produce_pb2
-from millpond.wire.batch import Producer
 from millpond.wire.errors import DirectoryInUse
 from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.records.batch import Producer
 from tests.integration.broker.disk_use import used_bytes
 from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain

@@ -13,8 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 import millpond
 import millpond.sync
 from millpond import cli
-from millpond._transport.channel import NOTHING
-from millpond._transport.watch import METADATA
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.watch import METADATA
 from millpond_broker.observe.load import OVERLOAD_SAMPLES
 from millpond_broker.observe.metrics import render
 from millpond_gateway.http.attention import findings

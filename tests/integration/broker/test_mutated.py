@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 
 import millpond
 from millpond.v1 import offsets_pb2
-from millpond.wire.batch import decode_batch, encode_batch, parse_batch
-from millpond.wire.compression import Codec
-from millpond.wire.header import CRC_START
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import decode_batch, encode_batch, parse_batch
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import CRC_START
+from millpond.wire.records.record import Headers
 from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, code_of, now_ms
 from tests.support.served_broker import Served

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from millpond.v1 import produce_pb2
-from millpond.wire.batch import Producer
+from millpond.wire.records.batch import Producer
 from millpond_broker.serving.produce_admission import TURN_BATCHES
 from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain

@@ -13,8 +13,8 @@ import pytest
 
 import millpond
 from millpond import cli
-from millpond._transport.channel import NOTHING
-from millpond._transport.watch import METADATA
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.watch import METADATA
 from millpond.errors import BrokerNotReady, DeliveryTimeout
 from millpond.testing import LocalCluster
 from millpond_broker.rpc.metadata import RESERVED_WATCHES

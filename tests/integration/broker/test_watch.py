@@ -8,7 +8,7 @@ import math
 import grpc
 import pytest
 
-from millpond._transport.channel import Link
+from millpond._transport.connection.channel import Link
 from millpond.errors import BrokerNotReady
 from millpond.v1 import metadata_pb2
 from millpond_broker.rpc.metadata import LOST_SECONDS, NEVER_SECONDS, POLL_SECONDS, ControllerContact

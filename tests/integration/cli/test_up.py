@@ -25,7 +25,7 @@ import pytest
 import millpond.sync
 from millpond._local.ports import is_taken
 from millpond._local.up.checks import LOCK
-from millpond._transport.default_address import default_bootstrap
+from millpond._transport.connection.default_address import default_bootstrap
 from tests.integration.cli.running_up import row_of_ports, up
 from tests.support.awake import awake
 from tests.support.cli import COMMAND, DEADLINE_SECONDS, Cli
@@ -248,9 +248,8 @@ def test_another_cluster_at_the_next_port_is_not_taken_for_the_default_one(tmp_p
 
 def at_default_port(port: int, *words: str) -> str:
     """What a command prints that has no address, where `port` is the default one."""
-    patched = (
-        f"import millpond._transport.default_address as at; at.default_bootstrap.__defaults__ = ({port},)"
-    )
+    imported = "import millpond._transport.connection.default_address as at"
+    patched = f"{imported}; at.default_bootstrap.__defaults__ = ({port},)"
     program = f"{patched}; import sys; from millpond.cli import main; sys.exit(main())"
     environment = {name: text for name, text in os.environ.items() if name != "MILLPOND_BOOTSTRAP"}
     return subprocess.run(

@@ -6,13 +6,13 @@ import asyncio
 from types import TracebackType
 from typing import Any, Literal, Self
 
-from millpond._transport.convert import error_of
+from millpond._transport.connection.convert import error_of
 from millpond._transport.producer.stream import ACKS, PRODUCE
 from millpond.client import Client
 from millpond.v1 import produce_pb2
-from millpond.wire.batch import encode_batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import TopicPartition
 
 
 class RawProducer:

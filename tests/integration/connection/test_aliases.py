@@ -13,8 +13,8 @@ from functools import partial
 import pytest
 
 import millpond
-from millpond._transport import aliases, detours
 from millpond._transport.admin import status
+from millpond._transport.connection import aliases, detours
 from tests.support.cluster import values
 from tests.support.misadvertised import MisadvertisedCluster, dead_addresses
 from tests.support.proxy import Wire

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from millpond._background import Tasks
-from millpond._transport.connection import Connection
+from millpond._platform.background import Tasks
+from millpond._transport.connection.connection import Connection
 from millpond.errors import ClientClosed, ClusterUnavailable, OperationTimeout
 from tests.support.scripted_broker import ScriptedBroker
 

@@ -12,7 +12,7 @@ import pytest
 import millpond
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import TICKET_BYTES
-from millpond._transport import channel, stream_pump
+from millpond._transport.connection import channel, stream_pump
 from millpond.errors import Forbidden, InvalidConfig
 from millpond.testing import LocalCluster
 from millpond_broker.rpc.streams import OFFER_AFTER_MESSAGES, Stream

@@ -7,8 +7,8 @@ import asyncio
 import grpc
 import pytest
 
-from millpond._transport import channel
-from millpond._transport.channel import KEEPALIVE_ANSWER_MS_MAX, KEEPALIVE_MS, Link
+from millpond._transport.connection import channel
+from millpond._transport.connection.channel import KEEPALIVE_ANSWER_MS_MAX, KEEPALIVE_MS, Link
 from millpond.errors import ClusterUnavailable
 from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2

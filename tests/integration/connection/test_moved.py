@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from millpond._transport.channel import Link
-from millpond._transport.connection import METADATA
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.connection import METADATA
 from millpond.errors import ClusterUnavailable, OperationTimeout
 from millpond.v1 import metadata_pb2
 from tests.support.awake import awake

@@ -13,15 +13,15 @@ import grpc
 import pytest
 
 import millpond
-from millpond._background import Tasks
 from millpond._local.up.checks import CONFIG
+from millpond._platform.background import Tasks
 from millpond._transport.admin import status
 from millpond._transport.admin.schemas import ask_now
-from millpond._transport.channel import WRITE_ERRORS, Link
-from millpond._transport.connection import METADATA, NOTHING
-from millpond._transport.core_channels import LEFT_MAX
+from millpond._transport.connection.channel import WRITE_ERRORS, Link
+from millpond._transport.connection.connection import METADATA, NOTHING
+from millpond._transport.connection.core_channels import LEFT_MAX
+from millpond._transport.connection.tunnel import open_tunnel
 from millpond._transport.gateways.writing import BatchWriter
-from millpond._transport.tunnel import open_tunnel
 from millpond.errors import BrokerNotReady, ClusterUnavailable
 from millpond.testing import LocalCluster
 from millpond.v1.metadata_pb2 import TunnelRequest

@@ -13,13 +13,14 @@ import pytest_asyncio
 import millpond
 from millpond._core.cluster_view import Unreached
 from millpond._runtime import process
-from millpond._transport import channel, search, sign_in, watch
 from millpond._transport.admin.topics import ADMIN
-from millpond._transport.channel import Link, may_have_arrived
-from millpond._transport.connection import METADATA, NOTHING
+from millpond._transport.connection import channel, search, watch
+from millpond._transport.connection.channel import Link, may_have_arrived
+from millpond._transport.connection.connection import METADATA, NOTHING
+from millpond._transport.connection.stream_pump import read_response
+from millpond._transport.connection.tls import NOT_A_BROKER
+from millpond._transport.gateways import sign_in
 from millpond._transport.producer.stream import PRODUCE
-from millpond._transport.stream_pump import read_response
-from millpond._transport.tls import NOT_A_BROKER
 from millpond.errors import (
     BrokerNotReady,
     ClusterUnavailable,

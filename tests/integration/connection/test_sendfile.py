@@ -9,7 +9,7 @@ import pytest
 import millpond
 from millpond.errors import CorruptBatch
 from millpond.wire.fields import LARGE_BYTES
-from millpond.wire.frame import FRAME_BYTES, pack_frame
+from millpond.wire.records.frame import FRAME_BYTES, pack_frame
 from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.storage import files
 from millpond_broker.storage.cold import ColdRead

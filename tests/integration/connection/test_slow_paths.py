@@ -9,9 +9,9 @@ import pytest
 import millpond
 from millpond._runtime import process
 from millpond._streams.frame_socket import connect
-from millpond._transport import channel, stream_pump
+from millpond._transport.connection import channel, stream_pump
+from millpond._transport.connection.http2 import session
 from millpond._transport.gateways import writing
-from millpond._transport.http2 import session
 from millpond.errors import BrokerNotReady, MillpondError
 from millpond.wire.errors import Outcome
 from millpond_broker.serving.produce import ProduceSession

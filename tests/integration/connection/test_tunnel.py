@@ -11,12 +11,12 @@ from functools import partial
 import grpc
 import pytest
 
-from millpond._background import Tasks
-from millpond._transport import detours
-from millpond._transport.channel import WRITE_ERRORS, Link
-from millpond._transport.connection import METADATA
+from millpond._platform.background import Tasks
+from millpond._transport.connection import detours
+from millpond._transport.connection.channel import WRITE_ERRORS, Link
+from millpond._transport.connection.connection import METADATA
+from millpond._transport.connection.stream_pump import StreamPump
 from millpond._transport.producer.stream import PRODUCE
-from millpond._transport.stream_pump import StreamPump
 from millpond.testing import LocalCluster
 from millpond.v1.metadata_pb2 import TunnelRequest
 from millpond_broker.rpc.tunnel import CONNECTION_TUNNELS_MAX, PIECE_BYTES, client_ports_of

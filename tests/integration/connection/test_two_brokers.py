@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 
 import millpond
-from millpond._transport import connection as connection_module
-from millpond._transport import watch
+from millpond._transport.connection import connection as connection_module
+from millpond._transport.connection import watch
 from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.v1 import metadata_pb2
 from tests.support.awake import awake
@@ -21,7 +21,9 @@ from tests.support.waiting import until
 
 @pytest_asyncio.fixture
 async def brokers(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[ScriptedBroker, ScriptedBroker]]:
-    monkeypatch.setattr("millpond._transport.search.COMPARE_SECONDS", 60.0)  # the first address is watched
+    monkeypatch.setattr(
+        "millpond._transport.connection.search.COMPARE_SECONDS", 60.0
+    )  # the first address is watched
     one, other = ScriptedBroker(), ScriptedBroker()
     await one.start()
     await other.start()

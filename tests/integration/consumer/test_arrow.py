@@ -14,9 +14,9 @@ from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, decode_fetched
 from millpond.errors import InvalidConfig
-from millpond.wire.batch import Batch, decode_batch, encode_batch
-from millpond.wire.compacted import rewritten
-from millpond.wire.compression import Codec
+from millpond.wire.records.batch import Batch, decode_batch, encode_batch
+from millpond.wire.records.compacted import rewritten
+from millpond.wire.records.compression import Codec
 
 duckdb = pytest.importorskip("duckdb", reason="DuckDB is not installed")
 polars = pytest.importorskip("polars", reason="Polars is not installed")

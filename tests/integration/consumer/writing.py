@@ -8,12 +8,12 @@ from typing import Any
 
 import grpc.aio
 
-from millpond._transport.convert import error_of
+from millpond._transport.connection.convert import error_of
 from millpond.client import Client
 from millpond.v1 import produce_pb2
-from millpond.wire.batch import encode_batch
 from millpond.wire.errors import ClusterUnavailable
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import TopicPartition
 
 PRODUCE = produce_pb2.DESCRIPTOR.services_by_name["ProduceService"]
 

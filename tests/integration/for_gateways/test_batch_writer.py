@@ -13,7 +13,7 @@ from millpond._transport.gateways import writing
 from millpond.errors import BrokerNotReady, ClusterUnavailable, NotLeader, Outcome
 from millpond.testing import LocalCluster
 from millpond.v1.produce_pb2 import ProduceRequest
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 from millpond_broker.broker import Broker
 from tests.support.scripted_broker import ScriptedBroker
 from tests.support.served_broker import serving

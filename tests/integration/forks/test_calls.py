@@ -8,10 +8,10 @@ import pytest
 
 from millpond._core.cluster_view import Unreached
 from millpond._runtime import process
-from millpond._transport.channel import Link, may_have_arrived
-from millpond._transport.connection import METADATA, NOTHING
-from millpond._transport.http2 import session
-from millpond._transport.tls import NEEDS_NO_TLS
+from millpond._transport.connection.channel import Link, may_have_arrived
+from millpond._transport.connection.connection import METADATA, NOTHING
+from millpond._transport.connection.http2 import session
+from millpond._transport.connection.tls import NEEDS_NO_TLS
 from millpond.client import connect
 from millpond.errors import ClusterUnavailable, OperationTimeout
 from millpond.v1 import metadata_pb2

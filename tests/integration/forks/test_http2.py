@@ -13,10 +13,10 @@ from h2.events import StreamEnded
 from hyperframe.frame import GoAwayFrame
 
 from millpond._runtime import process
-from millpond._transport.channel import Link, may_have_arrived
-from millpond._transport.connection import METADATA, NOTHING
-from millpond._transport.http2 import session
-from millpond._transport.http2.channels import Channel
+from millpond._transport.connection.channel import Link, may_have_arrived
+from millpond._transport.connection.connection import METADATA, NOTHING
+from millpond._transport.connection.http2 import session
+from millpond._transport.connection.http2.channels import Channel
 from millpond.errors import ClusterUnavailable, Unauthenticated
 from tests.support.waiting import WAIT_SECONDS, until
 

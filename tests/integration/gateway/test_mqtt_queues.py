@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 import millpond.sync
-from millpond._definitions.exporting import Exporter
-from millpond._definitions.state import fetch
+from millpond.cli.definitions.exporting import Exporter
+from millpond.cli.definitions.state import fetch
 from millpond.errors import BufferFull, Forbidden, InternalError
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription

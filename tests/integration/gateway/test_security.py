@@ -20,7 +20,7 @@ import millpond.sync
 from millpond._local.certificates import Authority
 from millpond.errors import InvalidConfig
 from millpond.testing import LocalCluster
-from millpond_gateway.http.callers import Callers
+from millpond_gateway.http.origin_checks import Callers
 from millpond_gateway.mqtt.packets import ReasonCode
 from tests.support.awake import awake
 from tests.support.gateway import Gateway, running

@@ -13,7 +13,7 @@ pytest.importorskip("fastavro", reason="the extra `schemas` is not installed")
 import millpond.sync
 from millpond.admin.schemas import Schema
 from millpond.serde import Avro
-from millpond.wire.schemas import framed
+from millpond.wire.schemas.framing import framed
 from tests.support.avro import record
 
 ORDER = record(

@@ -23,7 +23,8 @@ from millpond.errors import (
     UnsupportedFormat,
 )
 from millpond.group_consumer import GroupConsumer
-from millpond.wire.record import TopicPartition
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.groups.state import Position
 from tests.integration.groups.scripted_groups import ScriptedCoordinator
 from tests.support.awake import awake
@@ -514,16 +515,13 @@ async def test_closing_does_not_wait_long_for_a_cluster_that_is_away(
     assert awake() - began < 4
 
 
-async def test_a_cluster_without_consumer_groups_says_so() -> None:
-    """One of an older version."""
+async def test_a_cluster_from_before_the_previous_release_is_rejected() -> None:
     older = ScriptedBroker()
+    older.feature_level = PREVIOUS_LEVEL - 1
     await older.start()
     try:
-        async with millpond.connect(older.address, timeout=20.0) as client:
-            with pytest.raises(UnsupportedFormat, match="does not support"):
-                await client.consumer("t", group="g")
-            with pytest.raises(UnsupportedFormat, match="does not support ListGroups: upgrade"):
-                await client.admin.list_groups()
+        with pytest.raises(UnsupportedFormat):
+            await millpond.connect(older.address, timeout=20.0)
     finally:
         await older.stop()
 

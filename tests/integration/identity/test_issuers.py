@@ -8,7 +8,7 @@ import jwt
 import pytest
 
 import millpond
-from millpond._transport import authorization
+from millpond._transport.connection import authorization
 from millpond.errors import Forbidden, InvalidRequest, MillpondError, Unauthenticated
 from millpond.gateways import ProviderSignIn
 from millpond.v1 import access_pb2

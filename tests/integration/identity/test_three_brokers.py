@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 import millpond
-from millpond._transport.channel import Link
-from millpond._transport.connection import METADATA, NOTHING
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.connection import METADATA, NOTHING
 from millpond.errors import Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2

@@ -12,14 +12,14 @@ import pytest
 
 import millpond
 from millpond import mirror
-from millpond._core.retry import Backoff
+from millpond._core.backoff import Backoff
 from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
 from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidRequest, MirrorFenced, StorageFull
 from millpond.mirror import _draining
 from millpond.v1.schedules_pb2 import MessageToSchedule
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.replication.partition import Partition

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 import millpond
+from millpond._core.backoff import Backoff
 from millpond._core.producer import sender
-from millpond._core.retry import Backoff
 from millpond._local.ports import free_ports
 from millpond.errors import (
     BufferFull,
@@ -145,7 +145,7 @@ async def test_a_cluster_that_cannot_be_reached_is_told_before_the_client_gives_
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, host: str, advice: str
 ) -> None:
     port = free_ports(1)[0]
-    monkeypatch.setattr("millpond._transport.watch.DEFAULT_PORT", port)
+    monkeypatch.setattr("millpond._transport.connection.watch.DEFAULT_PORT", port)
     nobody = f"{host}:{port}"
 
     async def connect() -> None:

@@ -157,7 +157,7 @@ async def test_dead_letters_do_not_expire(client: Client, producer: Sending, job
     """Neither by their own time to live nor by that of the queue, redriven or not."""
     await producer.send(jobs, b"invoice", headers={"millpond-expires": b"1"})
     with pytest.MonkeyPatch.context() as patch:  # as if it had been received in time
-        patch.setattr("millpond._transport.receiving._is_expired", lambda *_: False)
+        patch.setattr("millpond._transport.worker.receiving._is_expired", lambda *_: False)
         (first,) = await client.receipts.receive(jobs, jobs, wait=WAIT_SECONDS)
     await client.receipts.settle([Outcome(first.receipt, "reject")])
     await client.admin.alter_queue(jobs, jobs, ttl=0.001)

@@ -12,7 +12,7 @@ import pytest
 from millpond.admin.queue_contents import QueueDescription
 from millpond.client import Client
 from millpond.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, OffsetOutOfRange, UnknownGroup
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.support.waiting import until
 
 WAIT_SECONDS = 60

@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 import millpond.sync
+from millpond._api.requests import REPLIES
 from millpond.client import Client
 from millpond.errors import ClientClosed, OperationTimeout, RequestFailed, UnknownTopic
-from millpond.requests import REPLIES
 from millpond.testing import LocalCluster
 
 pytestmark = pytest.mark.everyday

@@ -11,8 +11,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from millpond._transport.backup import restoring
+from millpond._transport.connection.retry import Retry
 from millpond._transport.producer.scheduling import SCHEDULES, coordinator_of
-from millpond._transport.retry import Retry
 from millpond.client import Client
 from millpond.errors import InvalidRequest, QueueFull, UnknownPartition, UnknownTopic
 from millpond.testing import LocalCluster

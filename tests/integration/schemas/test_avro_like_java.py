@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.avro.schema import parse
 from millpond.wire.errors import InvalidSchema
+from millpond.wire.schemas.avro.schema import parse
 from millpond_broker.schemas.checker import avro
 from millpond_broker.schemas.checker.messages import ResolvedSchema
 from tests.support.avro import Generator

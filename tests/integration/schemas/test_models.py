@@ -22,7 +22,7 @@ from millpond import Json, Plain, SerdeContext, embedded
 from millpond.errors import DeserializationError, IncompatibleSchema, InvalidRecord
 from millpond.serde import Avro, JsonSchema, Protobuf
 from millpond.v1 import schemas_pb2
-from millpond.wire.avro.from_json_schema import avro_schema_of
+from millpond.wire.schemas.avro.from_json_schema import avro_schema_of
 from tests.integration.schemas.models import Item, Order, Price, price_of
 from tests.support.waiting import block_until
 

@@ -27,7 +27,7 @@ from millpond.errors import (
 from millpond.serde import Avro, JsonSchema, Protobuf
 from millpond.testing import LocalCluster
 from millpond.v1 import errors_pb2
-from millpond.wire.schemas import framed
+from millpond.wire.schemas.framing import framed
 from tests.support.avro import record
 
 pytest.importorskip("jsonschema_rs", reason="the extra `schemas` is not installed")

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import millpond
+from millpond._core.backoff import Backoff
 from millpond._core.producer import sender
-from millpond._core.retry import Backoff
 from millpond.errors import ClusterUnavailable, DeliveryTimeout, QuotaExceeded
 from millpond.gateways import batch_writer, view_of
 from tests.integration.security.secured import Secured, secured

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import millpond
-from millpond._transport.authorization import UserKey
-from millpond._transport.sign_in import ScramExchange
+from millpond._transport.connection.authorization import UserKey
+from millpond._transport.gateways.sign_in import ScramExchange
 from millpond.errors import InvalidRequest, Unauthenticated
 from tests.integration.security.secured import Secured, secured
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import millpond
-from millpond._transport import authorization
+from millpond._transport.connection import authorization
 from millpond.errors import InvalidConfig, Unauthenticated
 from millpond.wire.credentials import token_id_of
 from tests.integration.security.secured import Secured, secured

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from millpond._definitions import state
+from millpond.cli.definitions import state
 from millpond.errors import UnsupportedFormat
 from millpond.testing import LocalCluster
 from millpond.wire.feature_levels import FEATURE_LEVEL

@@ -12,7 +12,7 @@ from itertools import count
 
 import pytest
 
-from millpond._transport.socket_pool import PooledSocket
+from millpond._transport.connection.socket_pool import PooledSocket
 from millpond.errors import (
     ClientClosed,
     ForkedClient,

@@ -12,10 +12,10 @@ import pytest
 
 import millpond
 from millpond import ABSENT, Entry, VersionConflict, Write
-from millpond._core.keys.router import Router
-from millpond._transport import keys as keys_transport
-from millpond._transport.keys import KEYS
-from millpond._transport.stream_pump import read_response
+from millpond._core.tables.keys.router import Router
+from millpond._transport.connection.stream_pump import read_response
+from millpond._transport.tables import keys as keys_transport
+from millpond._transport.tables.keys import KEYS
 from millpond.backup import back_up, opened, restore
 from millpond.errors import (
     ClientClosed,

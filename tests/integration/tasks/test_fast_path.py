@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from millpond._transport.socket_pool import Exchange, PooledSocket
+from millpond._transport.connection.socket_pool import Exchange, PooledSocket
 from millpond.tasks import App, JobFailed
 from tests.integration.tasks.conftest import working
 from tests.support.fast_path import exchanges, held_send, warm_app

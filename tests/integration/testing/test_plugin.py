@@ -96,8 +96,8 @@ def test_a_project_that_does_not_use_it_loads_nothing_of_it(project: pytest.Pyte
         def test_modules():
             ours = {name for name in sys.modules if name.startswith("millpond")}
             assert ours == {
-                "millpond", "millpond._lazy", "millpond.testing", "millpond.testing.plugin",
-                "millpond.testing._environment", "millpond.wire", "millpond.wire.record",
+                "millpond", "millpond._platform.lazy", "millpond.testing", "millpond.testing.plugin",
+                "millpond.testing._environment", "millpond.wire", "millpond.wire.records.record",
             }
             assert not {"grpc", "google.protobuf", "crc32c", "http.client"} & set(sys.modules)
         """

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from millpond import TopicPartition
-from millpond._transport.channel import Link
+from millpond._transport.connection.channel import Link
 from millpond.errors import TransactionAborted
 from millpond.gateways import transaction_delegate
 from millpond.testing import LocalCluster

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from millpond._transport.channel import Link
+from millpond._transport.connection.channel import Link
 from millpond.admin.groups import HeldUp
 from millpond.errors import Forbidden
 from millpond.testing import LocalCluster

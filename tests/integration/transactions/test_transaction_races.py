@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from millpond._transport.channel import Link
+from millpond._transport.connection.channel import Link
 from millpond._transport.producer.end_stream import EndStream
 from millpond.client import Client
 from millpond.errors import (

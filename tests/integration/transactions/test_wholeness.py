@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 import millpond
-from millpond import _table_reader
-from millpond._core import held_batches
+from millpond._api import table_reader
+from millpond._core.tables import held_batches
 from millpond._transport.consumer import whole_ends
 from tests.support.waiting import until
 
@@ -47,7 +47,7 @@ async def test_a_table_waits_for_the_half_that_lies_behind_an_open_transaction(
     client, compacted, begin, monkeypatch, bound
 ):
     if bound:
-        monkeypatch.setattr(_table_reader, bound, 1)
+        monkeypatch.setattr(table_reader, bound, 1)
     seen = []
     async with client.table(compacted, on_change=lambda *_: seen.append(table.copy())) as table:
         reader, slow = table._consumer, await begin("slow")

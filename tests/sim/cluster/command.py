@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from millpond._core.history.operations import to_lines
+from millpond.cli.history.operations import to_lines
 from tests.sim.cluster.covered import printing_lines
 from tests.sim.cluster.run import RUN_SECONDS, Report, run_seed
 from tests.sim.runner import conclude, run_seeds

@@ -27,6 +27,7 @@ PACKAGES: Final = (
     "millpond_broker.storage",
     "millpond_broker.rpc",
     "millpond._core",
+    "millpond._serde",
     "millpond._transport",
     "millpond._runner",
     "millpond._runtime",

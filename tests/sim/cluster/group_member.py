@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 from millpond.client import Client as SdkClient
 from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 from tests.sim.cluster.clients import Key
 from tests.sim.cluster.group_judge import GROUP, GroupJudge
 from tests.sim.cluster.sdk import SdkProcess

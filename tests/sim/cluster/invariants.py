@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID
+from millpond.wire.records.header import KEYED_ID_MIN, NO_PRODUCER_ID
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.replication.leader import Acks, Leader

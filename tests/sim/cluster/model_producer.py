@@ -13,9 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from millpond._core.history.operations import FAIL, INFO, INVOKE, OK, Operation, Send
-from millpond.wire.batch import Producer, encode_batch
+from millpond.cli.history.operations import FAIL, INFO, INVOKE, OK, Operation, Send
 from millpond.wire.errors import MillpondError, Outcome
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers.port import StreamClosed
 from millpond_broker.serving.produce import Result

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from millpond._core.history.operations import Assign, Operation, Poll, Refused
-from millpond.wire.batch import decode_batch, parse_batch
+from millpond.cli.history.operations import Assign, Operation, Poll, Refused
 from millpond.wire.errors import OffsetOutOfRange
-from millpond.wire.header import parse_header
+from millpond.wire.records.batch import decode_batch, parse_batch
+from millpond.wire.records.header import parse_header
 from millpond_broker.peers.port import StreamClosed
 from millpond_broker.serving.fetch import Fetched
 from tests.sim.cluster.clients import Client, NoAnswer, partition_name

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Literal
 
-from millpond._core.history.operations import FAIL, INFO, INVOKE, OK, Operation, Send
 from millpond._transport.producer.delivery import Delivery
+from millpond.cli.history.operations import FAIL, INFO, INVOKE, OK, Operation, Send
 from millpond.client import Client as SdkClient
 from millpond.producer import BoundTopic, Producer, ProducerOptions
 from millpond.wire.errors import BufferFull, MillpondError, Outcome, OutOfOrderSequence

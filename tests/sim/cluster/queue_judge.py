@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.records.batch import decode_batch
 from millpond_broker.core.queues.lease_table import LeaseTable
 from tests.sim.cluster.calls import Seen
 from tests.sim.cluster.clients import Key

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from millpond._core.consumer.fetch_buffer import FetchedGap
 from millpond._core.consumer.record_batch import RecordBatch
-from millpond._core.history.operations import Assign, Gap, Operation, Poll, Refused
+from millpond.cli.history.operations import Assign, Gap, Operation, Poll, Refused
 from millpond.client import Client as SdkClient
 from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError, OffsetOutOfRange, UnknownPartition, UnknownTopic

@@ -10,9 +10,9 @@ from typing import Any
 from millpond._transport.backup.calls import ask_leader
 from millpond.client import Client
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.batch import encode_batch, seal
-from millpond.wire.header import HEADER_BYTES
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch, seal
+from millpond.wire.records.header import HEADER_BYTES
+from millpond.wire.records.record import TopicPartition
 
 BACKUP = pb.DESCRIPTOR.services_by_name["BackupService"]
 OTHER_ADDRESS = "east:7070"

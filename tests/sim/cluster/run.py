@@ -9,8 +9,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from millpond._core.history.checker import check
-from millpond._core.history.operations import OK, Operation, Send
+from millpond.cli.history.checker import check
+from millpond.cli.history.operations import OK, Operation, Send
 from tests.sim.cluster.covered import MODULES_EVERY, covering, noting_modules
 from tests.sim.cluster.deferred_messages import watching_deferred_messages
 from tests.sim.cluster.group import ConsumerGroup, small_coordinators

@@ -19,9 +19,9 @@ from typing import Final
 
 from millpond.admin.schemas import SchemaVersion
 from millpond.client import Client as SdkClient
-from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.schemas import framed
+from millpond.wire.records.batch import decode_batch
+from millpond.wire.schemas.framing import framed
 from millpond_broker.schemas import record_checks
 from millpond_broker.schemas import registry as coordinators
 from millpond_broker.schemas.checker.messages import (

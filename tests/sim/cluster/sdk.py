@@ -23,11 +23,11 @@ import grpc.aio
 import millpond
 import millpond.mirror
 import millpond.worker
-from millpond import _system
-from millpond._background import Tasks
+from millpond._platform import system
+from millpond._platform.background import Tasks
 from millpond._runtime import own_loop, process
-from millpond._transport import this_process
-from millpond._transport.connection import Connection
+from millpond._transport.connection import this_process
+from millpond._transport.connection.connection import Connection
 from millpond._transport.producer import pipeline
 from millpond._transport.worker import message_source as taking
 from millpond.backup import writing
@@ -152,7 +152,7 @@ def _using(library: ModuleType) -> list[ModuleType]:
         for name, module in sys.modules.items()
         if name.startswith("millpond.")
         and vars(module).get(library.__name__) is library
-        and module not in (_system, own_loop, process)
+        and module not in (system, own_loop, process)
     ]
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from millpond._core.history.operations import Operation, Trim
+from millpond.cli.history.operations import Operation, Trim
 from millpond.client import Client as SdkClient
 from millpond.wire.errors import MillpondError
 from tests.sim.cluster.clients import Key, named

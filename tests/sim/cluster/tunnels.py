@@ -16,10 +16,10 @@ from types import SimpleNamespace
 from typing import Any, Final, Self
 from unittest.mock import patch
 
-from millpond._transport import channel as links
-from millpond._transport import detours
-from millpond._transport import tunnel as near_end
-from millpond._transport.connection import Connection
+from millpond._transport.connection import channel as links
+from millpond._transport.connection import detours
+from millpond._transport.connection import tunnel as near_end
+from millpond._transport.connection.connection import Connection
 from millpond_broker.peers.port import PeerUnreachable, StreamClosed
 from millpond_broker.rpc import tunnel as far_end
 from tests.sim.cluster.calls import CALL, CONNECT_SECONDS, Channel, broker_of

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Protocol
 
-from millpond._core.history.operations import Crash, Delete, Operation, Settings
+from millpond.cli.history.operations import Crash, Delete, Operation, Settings
 from millpond.client import Client as SdkClient
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError

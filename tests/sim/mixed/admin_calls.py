@@ -23,7 +23,7 @@ from millpond.v1 import produce_pb2
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, TransactionAborted
 from millpond.wire.feature_levels import DECLARATIONS_LEVEL, KEY_SEARCH_LEVEL
 from millpond.wire.names import DEBEZIUM_HEARTBEATS
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.provider import URL, SimulatedProvider, name_at
 from tests.sim.cluster.world import Anomaly

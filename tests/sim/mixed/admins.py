@@ -12,11 +12,11 @@ from millpond._core.backup.snapshot import Piece, Snapshot
 from millpond.backup import back_up, restore
 from millpond.backup.writing import Silent, read_snapshot
 from millpond.client import Client
-from millpond.wire.batch import decode_batch, parse_batch
-from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import MillpondError, TopicExists
-from millpond.wire.header import Attributes, parse_header
-from millpond.wire.record import Record
+from millpond.wire.records.batch import decode_batch, parse_batch
+from millpond.wire.records.copied_batches import parts_of
+from millpond.wire.records.header import Attributes, parse_header
+from millpond.wire.records.record import Record
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole

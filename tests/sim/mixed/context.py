@@ -17,7 +17,7 @@ from millpond.client import Client
 from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError
 from millpond.wire.needs import NEEDS
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.client_pool import ClientPool
 from tests.sim.cluster.invariants import Invariants

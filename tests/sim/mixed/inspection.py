@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from millpond.client import Client
-from millpond.wire.batch import decode_batch
-from millpond.wire.header import Attributes
+from millpond.wire.records.batch import decode_batch
+from millpond.wire.records.header import Attributes
 from millpond_broker.storage.inventory import OFFSETS_AHEAD
 from millpond_broker.storage.scan import LogDamaged
 from tests.sim.cluster.world import Anomaly

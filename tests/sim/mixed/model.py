@@ -14,7 +14,7 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import MillpondError, Outcome
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers
 from tests.sim.cluster.world import Anomaly
 
 EXPIRING: Final = (b"x0", b"x1", b"x2")

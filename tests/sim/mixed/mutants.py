@@ -13,15 +13,15 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import millpond.table
-from millpond import _table_reader
+from millpond._api import table_reader
+from millpond._api.table_conflicts import ConflictSearch
 from millpond._core import queue_topics
 from millpond._core.backup import chains
 from millpond._core.consumer.assignment import Assignment
 from millpond._core.consumer.whole import EndSearch
-from millpond._core.held_batches import HeldBatches
 from millpond._core.scopes import Scope
-from millpond._core.table_values import TableValues
-from millpond._table_conflicts import ConflictSearch
+from millpond._core.tables.held_batches import HeldBatches
+from millpond._core.tables.table_values import TableValues
 from millpond._transport.admin import topics as topic_calls
 from millpond._transport.admin.offsets import list_offsets
 from millpond._transport.backup import calls as backup_calls
@@ -803,7 +803,7 @@ WHOLENESS: Final = (
     Mutant(
         "a table reads on where a deletion has expired (rule 63)",
         ("wrong-sum",),
-        ((_table_reader, "lacks_records", _nothing),),
+        ((table_reader, "lacks_records", _nothing),),
         _bank(seconds=3, falls_behind=1, compactions=2, teller_rests=0.1),
     ),
     Mutant(

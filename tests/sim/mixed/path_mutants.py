@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any, Final
 
-from millpond._transport.channel import Link
-from millpond._transport.detours import Detours
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.detours import Detours
 from millpond._transport.producer import topic
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.storage.log import read

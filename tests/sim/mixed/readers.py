@@ -13,7 +13,7 @@ from millpond._core.consumer.fetcher import OnGap
 from millpond.client import Client
 from millpond.consumer import Consumer
 from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import POLL_SECONDS, SESSION_SECONDS, Phase, Program, RunContext

@@ -24,8 +24,8 @@ from itertools import count
 from typing import Any, Final
 from unittest.mock import patch
 
-from millpond._transport.channel import Link, may_have_arrived
-from millpond._transport.watch import METADATA
+from millpond._transport.connection.channel import Link, may_have_arrived
+from millpond._transport.connection.watch import METADATA
 from millpond.client import Client
 from millpond.receipts import Outcome, Received
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, QueueFull, RecordTooLarge

@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from millpond import mirror
-from millpond._core.backup.comparing import may_lose_records
+from millpond._core.backup.divergence import may_lose_records
 from millpond.client import Client
 from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed.context import Phase, Program, RunContext

@@ -20,7 +20,7 @@ from millpond.producer import Producer
 from millpond.table import Table
 from millpond.transaction import Transaction
 from millpond.wire.errors import InvalidRequest, MillpondError, Outcome, ProducerFenced, TransactionAborted
-from millpond.wire.record import Record
+from millpond.wire.records.record import Record
 from millpond.worker import Message, Worker
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import POLL_SECONDS, SESSION_SECONDS, Phase, RunContext

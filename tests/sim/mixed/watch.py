@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
-from millpond.wire.frame import FRAME_BYTES
-from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.names import is_reserved_name
+from millpond.wire.records.batch import Batch, decode_batch
+from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import Attributes, BatchHeader
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.apply import TopicImage
 from millpond_broker.replication.partition import Partition

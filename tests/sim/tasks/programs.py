@@ -72,6 +72,7 @@ def rules_of(earlier):
         for path in (*source.glob("_core/tasks/*.py"), source / "tasks/handling.py"):
             text = path.read_text().replace("millpond._core.tasks", package.name)
             text = re.sub(r"millpond\._core\.(as_dict|durations|timestamps)", r"millpond.wire.\1", text)
+            text = re.sub(r"millpond\._core\.(failure_kinds|matching)", r"millpond._core.admin.\1", text)
             # The legacy `handling` imports this function from today's `millpond.tasks.body`.
             text = text.replace("body import ending_of", "body import outcome_of_error as ending_of")
             (package / path.name).write_text(text)

@@ -8,11 +8,11 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, encode_batch
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.frame import FRAME_BYTES, pack_frame
-from millpond.wire.header import CRC_START, HEADER_BYTES
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import ANONYMOUS, Batch, Producer, decode_batch, encode_batch
+from millpond.wire.records.frame import FRAME_BYTES, pack_frame
+from millpond.wire.records.header import CRC_START, HEADER_BYTES
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log, LogOptions, PendingSync
 from tests.sim.disk import SimFiles

@@ -12,8 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
 
-from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.records.batch import decode_batch
 from millpond_broker.core.cluster.log_reports import LogReporter, ReportedLogs
 from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.sessions import BrokerSession

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 from millpond._core.cluster_view import BrokerView, ClusterUpdate, ClusterView, PartitionView, TopicView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart
-from millpond.wire.batch import Batch, encode_batch, seal
-from millpond.wire.compression import Codec
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.batch import Batch, encode_batch, seal
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 TOPIC_ID = b"t" * 16

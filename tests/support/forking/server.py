@@ -23,7 +23,7 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
-from millpond.wire._loading import loading
+from millpond._platform.loading import loading
 
 REQUEST_BYTES_MAX = 1 << 20
 DESCRIPTORS_MAX = 16
@@ -47,7 +47,13 @@ def import_command() -> None:
     import_sdk()
     with loading():
         commands = import_module("millpond.cli").COMMANDS
-        for name in ("cli.app", "serde", "converter", "_definitions.planning", "_definitions.exporting"):
+        for name in (
+            "cli.app",
+            "serde",
+            "converter",
+            "cli.definitions.planning",
+            "cli.definitions.exporting",
+        ):
             import_module(f"millpond.{name}")
         for name, command in commands.items():
             if command.extra == "cli":

@@ -3,7 +3,7 @@
 import tracemalloc
 
 from millpond import Headers, RecordBatch, TopicPartition
-from millpond.wire.batch import decode_batch, encode_batch
+from millpond.wire.records.batch import decode_batch, encode_batch
 from millpond_gateway.mqtt.routing import log as mqtt_log
 
 BYTES_MAX = 200_000

@@ -8,7 +8,7 @@ from millpond import Record, TopicPartition
 from millpond.errors import InvalidRequest
 from millpond.gateways import TopicView, topic_mark_of
 from millpond.wire.origins import notes_of_complete_copy, request_for_copy
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque
 from millpond_gateway.http.positions import (

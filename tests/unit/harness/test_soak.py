@@ -8,7 +8,7 @@ import pytest
 
 from millpond import Headers, TopicPartition
 from millpond._core.consumer.record_batch import PackedBatch
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 from millpond_broker.observe import recent_batches
 from millpond_broker.replication import latest_batches
 from millpond_broker.storage.log import Log

@@ -14,7 +14,7 @@ from types import NoneType, UnionType
 
 import pytest
 
-from millpond.wire.record import NO_HEADERS, Record
+from millpond.wire.records.record import NO_HEADERS, Record
 
 PINNED = [line.split(" ", 2) for line in Path(__file__).with_name("as_dict.txt").read_text().splitlines()]
 """A class, "full" or "sparse", and the result for that sample."""

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from millpond._system import usable_cores
+from millpond._platform.system import usable_cores
 
 V1 = "3:cpu,cpuacct:/docker/1a\n4:memory:/docker/1a\n0::/\n"
 

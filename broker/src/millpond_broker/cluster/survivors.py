@@ -18,7 +18,7 @@ from millpond.wire.errors import (
     StorageFailed,
     UnsupportedFormat,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.cluster.surviving_logs import LogCopy, choose
 from millpond_broker.core.cluster.takeover import ANY_PARTITION, Choices, Gap
 from millpond_broker.core.metadata.image import MetadataImage

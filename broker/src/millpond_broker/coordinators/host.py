@@ -21,9 +21,7 @@ from contextlib import suppress
 from copy import copy
 from typing import Final, Protocol
 
-from millpond._background import give_way
-from millpond.wire.batch import decode_batch
-from millpond.wire.compacted import is_lost
+from millpond._platform.background import give_way
 from millpond.wire.errors import (
     BrokerNotReady,
     CoordinatorLoading,
@@ -32,6 +30,8 @@ from millpond.wire.errors import (
     NotLeader,
     Outcome,
 )
+from millpond.wire.records.batch import decode_batch
+from millpond.wire.records.compacted import is_lost
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import (
     SNAPSHOTS,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from millpond.wire.batch import DecodedBatch, encode_batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.records.batch import DecodedBatch, encode_batch
 
 _KEY_BYTES: Final = 8
 

@@ -15,16 +15,16 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from millpond._background import Tasks
 from millpond._jobs.backend_types import Withdrawal
 from millpond._jobs.call import headers_of
 from millpond._jobs.owner.commands import Sighting
 from millpond._jobs.owner.effects import Produce
 from millpond._jobs.ownership import MessageName
-from millpond.wire.batch import encode_batch
+from millpond._platform.background import Tasks
 from millpond.wire.companions import DEAD_LETTERS, Priority, companion, companion_id
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, QueueFull, UnknownTopic
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import Headers
 from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.jobs.requests import Append, Request, Search, Searched, decode_searched

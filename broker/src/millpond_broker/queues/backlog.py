@@ -20,13 +20,13 @@ from contextlib import suppress
 from itertools import starmap
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.batch import Batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
 from millpond.wire.feature_levels import ABANDONED_LEVEL
 from millpond.wire.filters import parse_filter
-from millpond.wire.header import parse_header
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.header import parse_header
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
 from millpond_broker.core.metadata.commands import SetQueue

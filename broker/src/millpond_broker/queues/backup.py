@@ -25,9 +25,9 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
-from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.known_lines import KnownLines
+from millpond.wire.records.frame import FRAME_BYTES
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.metadata.image import STAGING_ID_PREFIX
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress

@@ -18,12 +18,12 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final
 
-from millpond.wire.batch import Batch
-from millpond.wire.compacted import is_lost
 from millpond.wire.errors import BrokerNotReady, CorruptBatch, UnsupportedFormat
-from millpond.wire.excerpts import Unpacked, decoded_bytes
-from millpond.wire.header import parse_header
 from millpond.wire.ranges import Range
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.compacted import is_lost
+from millpond.wire.records.excerpts import Unpacked, decoded_bytes
+from millpond.wire.records.header import parse_header
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.gaps import with_gaps_marked

@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import (
     ClusterReadOnly,
@@ -25,7 +24,8 @@ from millpond.wire.errors import (
     TopicExists,
     UnknownTopic,
 )
-from millpond.wire.record import NO_HEADERS, Record
+from millpond.wire.records.batch import decode_batch
+from millpond.wire.records.record import NO_HEADERS, Record
 from millpond_broker.coordinators.internal_producer import PRODUCE_SECONDS_MAX, InternalProducer
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.backoff import Backoff

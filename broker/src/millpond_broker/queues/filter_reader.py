@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
-from millpond.wire.batch import Batch, decode_batch_parts
-from millpond.wire.compacted import is_lost
 from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
 from millpond.wire.filters import Filter
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import Batch, decode_batch_parts
+from millpond.wire.records.compacted import is_lost
+from millpond.wire.records.record import Headers
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.placement.record_keys import has_records
 from millpond_broker.observe.logs import event

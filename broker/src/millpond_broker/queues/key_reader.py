@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from millpond.wire.compacted import is_lost
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.ranges import Range
+from millpond.wire.records.compacted import is_lost
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.placement.record_keys import (

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from millpond.wire.batch import decode_batch
 from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond.wire.records.batch import decode_batch
 from millpond_broker.core.keys.index import digest_of
 from millpond_broker.core.queues.order import COLD_KEY
 from millpond_broker.replication.partition import Partition

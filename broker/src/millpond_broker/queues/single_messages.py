@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
@@ -20,7 +19,8 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     UnsupportedFormat,
 )
-from millpond.wire.slices import Slices
+from millpond.wire.records.batch import Batch, parse_batch
+from millpond.wire.records.slices import Slices
 from millpond_broker.core.queues.administration import Located, State, locate
 from millpond_broker.core.queues.cancelling import cancel, cancel_unheld, is_held
 from millpond_broker.core.queues.key_search import KeySearch, Log, Message

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from typing import Final
 
-from millpond.wire.excerpts import Unpacked
+from millpond.wire.records.excerpts import Unpacked
 
 BLOCK_BYTES: Final = 16 << 10
 """The decoded size of a block."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Batch
+from millpond.wire.records.batch import Batch
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease
 from millpond_broker.queues.batches import LeasePayload, SentBatches

@@ -13,7 +13,7 @@ import logging
 from typing import Final
 
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.preloader import Preloader, Wake

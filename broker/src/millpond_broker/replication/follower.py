@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.follower import (
     NO_EFFECTS,

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from millpond.wire.compacted import marked_as_lost
 from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.records.compacted import marked_as_lost
 from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.scan import StoredBatch

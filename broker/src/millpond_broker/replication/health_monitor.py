@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import CorruptBatch, StorageFailed
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.cluster.health_problems import (
     NAMED_MAX,
     HealthProblem,

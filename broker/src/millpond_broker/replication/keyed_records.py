@@ -11,7 +11,7 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady
-from millpond.wire.header import Attributes
+from millpond.wire.records.header import Attributes
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.log import Log
 

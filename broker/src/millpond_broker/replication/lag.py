@@ -14,8 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.batch import decode_times
 from millpond.wire.errors import CorruptBatch, MillpondError
+from millpond.wire.records.batch import decode_times
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Leader
 from millpond_broker.core.transactions.log import LogTransactions

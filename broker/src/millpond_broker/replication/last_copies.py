@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import MillpondError, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES
-from millpond.wire.header import BatchHeader, parse_header
+from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import BatchHeader, parse_header
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.doubt import SharedEndSearch, predates_doubt
 from millpond_broker.core.storage.segment_repair import FetchedBatches

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from millpond.wire.batch import Batch
-from millpond.wire.frame import FRAME_BYTES
-from millpond.wire.header import parse_header
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import parse_header
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.log.state import WrittenBytes
 from millpond_broker.storage.scan import StoredBatch

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from millpond._background import give_way
+from millpond._platform.background import give_way
 from millpond_broker.system import Clock
 
 SHARE_OF_TIME: Final = 1 / 2

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError, UnsupportedFormat
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.health_monitor import HealthMonitor

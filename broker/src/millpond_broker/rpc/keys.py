@@ -17,9 +17,9 @@ import grpc
 from millpond._streams.message_writer import Messages
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.keys import MESSAGE_CALLS_MAX, ROUND_WRITES_MAX, ROUNDS_MAX, KeyResult, KeyWrite
 from millpond.wire.needs import need_of
+from millpond.wire.records.header import KEYED_ID_MIN
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import Operation

@@ -18,12 +18,12 @@ import grpc
 
 from millpond._streams.message_writer import Messages
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.fair import is_fair_option
 from millpond.wire.jobs import NO_MESSAGE
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import Range
+from millpond.wire.records.batch import encode_batch
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import Content

@@ -13,9 +13,9 @@ from typing import Any, Final
 import grpc
 
 from millpond.v1 import schedules_pb2 as pb
-from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
 from millpond.wire.needs import need_of
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.access.authorizer import permission_for_topic
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation

@@ -17,7 +17,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Producer
 from millpond.wire.companions import TO_BE_REPLACED
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -27,6 +26,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.jobs import is_follow_up
+from millpond.wire.records.batch import Producer
 from millpond.wire.schedules import MadeId, made_id, partition_of
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.topic import Coordinators

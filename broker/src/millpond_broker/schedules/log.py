@@ -17,12 +17,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
 from millpond.wire.clocks import is_ahead
-from millpond.wire.compacted import is_lost
-from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
-from millpond.wire.header import Attributes, BatchHeader
+from millpond.wire.records.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
+from millpond.wire.records.compacted import is_lost
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import Attributes, BatchHeader
 from millpond_broker.coordinators.holds import Holds
 from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import CoordinatorCall

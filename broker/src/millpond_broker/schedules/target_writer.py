@@ -19,7 +19,6 @@ from contextlib import asynccontextmanager, suppress
 from itertools import chain
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import PRIORITIES, companion, companion_id
 from millpond.wire.errors import (
     InvalidRecord,
@@ -30,7 +29,8 @@ from millpond.wire.errors import (
     TooManyKeys,
 )
 from millpond.wire.partitioner import KEY_HASHES
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import Producer, encode_batch
+from millpond.wire.records.record import Headers
 from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.backoff import Backoff

@@ -6,9 +6,9 @@ disk is nearly full.
 
 from __future__ import annotations
 
-from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.jobs import has_jobs, is_follow_up
 from millpond.wire.needs import Need
+from millpond.wire.records.batch import decode_batch, parse_batch
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.reserve import Reserve
 from millpond_broker.storage.unstated_needs import need_of_batch

@@ -22,9 +22,9 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final
 
-from millpond.wire.batch import parse_batch
 from millpond.wire.errors import BrokerNotReady, ErrorCode, MillpondError, OutOfOrderSequence
-from millpond.wire.slices import Slices
+from millpond.wire.records.batch import parse_batch
+from millpond.wire.records.slices import Slices
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics

@@ -12,8 +12,6 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond.wire.batch import decode_batch
-from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
@@ -22,7 +20,9 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     UnknownTopic,
 )
-from millpond.wire.header import HEADER_BYTES, parse_header
+from millpond.wire.records.batch import decode_batch
+from millpond.wire.records.copied_batches import parts_of
+from millpond.wire.records.header import HEADER_BYTES, parse_header
 from millpond.wire.standby import RECORDS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.replication.leader import Acks

@@ -17,12 +17,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Batch
-from millpond.wire.compacted import keys_of
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES, pack_frame
-from millpond.wire.header import CRC_START, BatchHeader
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.compacted import keys_of
+from millpond.wire.records.frame import FRAME_BYTES, pack_frame
+from millpond.wire.records.header import CRC_START, BatchHeader
 from millpond_broker.core.storage.compaction import SPAN_MAX, Compaction, Rules
 from millpond_broker.core.storage.key_map import BUCKETS_MAX, KeyMap
 from millpond_broker.core.storage.retention import segment_span_ms

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from millpond.wire.errors import DirectoryInUse, NotADataDirectory, UnsupportedFormat
 from millpond.wire.feature_levels import FEATURE_LEVEL, STARTS_LEVEL
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files, Lock
 from millpond_broker.storage.replacing import remove_outputs

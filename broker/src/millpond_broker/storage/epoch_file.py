@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from millpond.wire.header import BatchHeader
+from millpond.wire.records.header import BatchHeader
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import DISK_FULL, Files

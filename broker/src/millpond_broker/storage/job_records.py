@@ -14,14 +14,14 @@ from typing import Final, NamedTuple, Protocol
 
 from millpond._jobs.owner.change import Cold, KeyValue, LogSlice, Write
 from millpond._jobs.sizes import VALUE_BYTES_CEILING
-from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat
-from millpond.wire.header import Attributes
 from millpond.wire.jobs import JOB, MARK, UNIQUE, Mark
 from millpond.wire.needs import Need
-from millpond.wire.record import Headers
-from millpond.wire.slices import Slices
+from millpond.wire.records.batch import Batch, encode_batch
+from millpond.wire.records.header import Attributes
+from millpond.wire.records.record import Headers
+from millpond.wire.records.slices import Slices
 from millpond_broker.core.keys.entries import NEVER
 from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
 from millpond_broker.storage.keys import IsCached, Read, RecordReader

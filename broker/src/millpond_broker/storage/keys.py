@@ -10,10 +10,10 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import decode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.jobs import FAILED_MS, JOB
-from millpond.wire.slices import Slices
+from millpond.wire.records.batch import decode_batch
+from millpond.wire.records.slices import Slices
 from millpond.wire.uptime import Uptime
 from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
 from millpond_broker.storage.log import Log

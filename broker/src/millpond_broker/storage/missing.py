@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import StorageFailed, StorageFull
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd, LostRange

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from millpond.wire.errors import MillpondError, StorageFailed
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.journal import Journal

@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import UnsupportedFormat
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch

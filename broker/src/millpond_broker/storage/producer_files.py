@@ -21,9 +21,9 @@ from typing import Any, Final
 
 from crc32c import crc32c
 
-from millpond.wire.batch import TIMESTAMP_MAX_MS
-from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.records.batch import TIMESTAMP_MAX_MS
+from millpond.wire.records.header import KEYED_ID_MIN
 from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyBlock, KeyedBatch
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage.atomic_file import put_in_place, write_beside

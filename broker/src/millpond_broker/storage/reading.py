@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, StorageFailed
-from millpond.wire.frame import FRAME_BYTES
-from millpond.wire.header import BatchHeader
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import BatchHeader
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.recovery import Corruption
 from millpond_broker.storage.scan import LogDamaged, ScanStopped, StoredBatch, Wants, first_at
 from millpond_broker.storage.segments import Segments

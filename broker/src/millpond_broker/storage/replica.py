@@ -12,10 +12,17 @@ from dataclasses import dataclass
 
 from crc32c import crc32c
 
-from millpond.wire.batch import Batch
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
-from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.frame import FRAME_BYTES, check_frame, pack_frame
+from millpond.wire.records.header import (
+    CRC_START,
+    HEADER_BYTES,
+    LENGTH_END,
+    BatchHeader,
+    check_header,
+    parse_header,
+)
 from millpond_broker.core.replication.messages import Batches
 from millpond_broker.core.storage.compaction import part_of
 from millpond_broker.storage.files import Buffer

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond.wire.frame import PREFIX_BYTES
+from millpond.wire.records.frame import PREFIX_BYTES
 from millpond_broker.core.storage.segment_repair import NO_BATCHES, CompactionMarks, FetchedBatches, Hole
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import File, Files

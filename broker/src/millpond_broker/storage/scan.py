@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond.wire.batch import Batch, decode_times
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES, PREFIX_BYTES, Frame, check_frame
-from millpond.wire.header import (
+from millpond.wire.records.batch import Batch, decode_times
+from millpond.wire.records.frame import FRAME_BYTES, PREFIX_BYTES, Frame, check_frame
+from millpond.wire.records.header import (
     CRC_START,
     HEADER_BYTES,
     LENGTH_END,

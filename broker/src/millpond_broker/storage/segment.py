@@ -15,9 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import TIMESTAMP_MAX_MS
-from millpond.wire.compacted import NO_TIME_MS
-from millpond.wire.header import BatchHeader
+from millpond.wire.records.batch import TIMESTAMP_MAX_MS
+from millpond.wire.records.compacted import NO_TIME_MS
+from millpond.wire.records.header import BatchHeader
 from millpond_broker.storage import preallocation
 from millpond_broker.storage.files import (
     BUFFERS_PER_WRITE_MAX,

@@ -14,12 +14,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 
-from millpond.wire.batch import Batch
-from millpond.wire.compacted import is_lost
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES
-from millpond.wire.header import Attributes
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.compacted import is_lost
+from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import Attributes
 from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.segment_repair import DamagedLog, FetchedBatches, Filling, Hole

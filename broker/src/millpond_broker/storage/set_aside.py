@@ -18,8 +18,8 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Final
 
-from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.records.batch import Batch, decode_batch
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.salvage import IndexEntry, position_before, walk

@@ -11,10 +11,10 @@ from itertools import accumulate
 from operator import sub
 from typing import Final
 
-from millpond.wire.batch import Batch, unpacked_body
-from millpond.wire.columns import decode_times
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.header import Attributes
+from millpond.wire.records.batch import Batch, unpacked_body
+from millpond.wire.records.columns import decode_times
+from millpond.wire.records.header import Attributes
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.page_cache import ColdFile
 from millpond_broker.storage.scan import BadBatch, scan

@@ -16,9 +16,9 @@ from typing import Final
 from crc32c import crc32c
 
 from millpond.wire.fields import LARGE_BYTES
-from millpond.wire.frame import FRAME_BYTES, PREFIX_BYTES
-from millpond.wire.header import HEADER_BYTES, LENGTH_END, MAGIC_COLUMNS, Attributes
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.records.frame import FRAME_BYTES, PREFIX_BYTES
+from millpond.wire.records.header import HEADER_BYTES, LENGTH_END, MAGIC_COLUMNS, Attributes
 from millpond_broker.platforms import MORE_FOLLOWS
 from millpond_broker.storage.files import File
 from millpond_broker.storage.segment import Segment

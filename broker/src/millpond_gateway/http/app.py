@@ -25,13 +25,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
 from millpond_gateway.http.bodies import Body, BodyBudget
-from millpond_gateway.http.callers import Callers, add_challenges
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.events import MEDIA_TYPE, reconnect_response, should_reconnect
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
+from millpond_gateway.http.origin_checks import Callers, add_challenges
 from millpond_gateway.http.requests import convert_parameters, parse_request
 from millpond_gateway.http.routes import (
     access,

@@ -21,10 +21,10 @@ from starlette.requests import Request
 from millpond.admin import Admin
 from millpond.converter import JsonConverter
 from millpond.errors import BrokerNotReady, Unauthenticated
-from millpond_gateway.http.callers import Callers, jwt_of
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.events import LIFETIME_KEY
 from millpond_gateway.http.members import Members
+from millpond_gateway.http.origin_checks import Callers, jwt_of
 from millpond_gateway.http.readers import OPEN_MAX, Readers
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
-from millpond.wire.record import Record
+from millpond.wire.records.record import Record
 from millpond.wire.timestamps import seconds
 
 MessageState = Literal["ready", "leased", "waiting", "dead", "settled"]

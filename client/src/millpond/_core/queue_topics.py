@@ -22,7 +22,7 @@ from millpond.wire.companions import (
     no_priorities_if_compacted,
 )
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.record import Headers, Record, TopicPartition, mark_steering
+from millpond.wire.records.record import Headers, Record, TopicPartition, mark_steering
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from millpond._core.consumer.record_batch import Records
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import NO_HEADERS, Headers, Record
+from millpond.wire.records.record import NO_HEADERS, Headers, Record
 from millpond.wire.trace_context import (
     SPAN_ID_BITS,
     TRACE_ID_BITS,

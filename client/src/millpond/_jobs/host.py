@@ -22,7 +22,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from millpond._background import Tasks, give_way
 from millpond._jobs.owner.catalog import current_catalog
 from millpond._jobs.owner.change import Change, Cold, Partition, Rights, Write, allow_all
 from millpond._jobs.owner.commands import Answer, Command, Later, MemberEnded, Refused, Watched
@@ -39,6 +38,7 @@ from millpond._jobs.owner.machine import (
     wait_begun_ahead_ms,
 )
 from millpond._jobs.owner.performing import EffectBackend, perform
+from millpond._platform.background import Tasks, give_way
 from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
 from millpond.wire.errors import Outcome as Written

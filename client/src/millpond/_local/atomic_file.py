@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from millpond import _system
+from millpond._platform import system
 from millpond.wire.errors import NotADataDirectory
 
 BESIDE: Final = ".new"
@@ -33,7 +33,7 @@ def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
     with os.fdopen(descriptor, "w", encoding="utf-8", newline="") as file:
         file.write(text)
         file.flush()
-        _system.sync_file(descriptor)
+        system.sync_file(descriptor)
     beside.replace(path)
     sync_directory(path.parent)
 
@@ -51,7 +51,7 @@ def sync_directory(path: Path) -> None:
     Raises OSError, and NotADataDirectory if the file system cannot sync directories, as some network shares.
     """
     try:
-        _system.sync_directory(path)
+        system.sync_directory(path)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
             raise

@@ -26,7 +26,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond import _system
 from millpond._local.atomic_file import sync_directory, write_whole
 from millpond._local.certificates import Authority, Issued, checked_scope, scopes_for
 from millpond._local.machine_files import (
@@ -40,6 +39,7 @@ from millpond._local.machine_files import (
     scripts_of,
     settings_of,
 )
+from millpond._platform import system
 from millpond.wire.credentials import SECRET_BYTES, make_token
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.text_files import read_text
@@ -245,7 +245,7 @@ def _opened(directory: Path) -> Iterator[Layout]:
             raise InvalidConfig(key=str(admin / name), reason=reason)
     with (admin / "secret").open("rb") as locked:
         try:
-            _system.lock(locked.fileno())
+            system.lock(locked.fileno())
         except BlockingIOError:
             raise InvalidConfig(key=str(directory), reason="another `millpond init` is changing it") from None
         try:

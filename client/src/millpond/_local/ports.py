@@ -9,7 +9,7 @@ import socket
 from collections import deque
 from typing import Final
 
-from millpond import _system
+from millpond._platform import system
 from millpond.wire.errors import ClusterUnavailable
 
 LOOPBACK: Final = "127.0.0.1"
@@ -83,7 +83,7 @@ def _candidate_ports() -> range:
     stopped broker.
     """
     everywhere = range(
-        _LOWEST, max((_system.lowest_ephemeral_port() or _EPHEMERAL_LOWEST_OTHERWISE), _LOWEST + 5_000)
+        _LOWEST, max((system.lowest_ephemeral_port() or _EPHEMERAL_LOWEST_OTHERWISE), _LOWEST + 5_000)
     )
     worker = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
     count = os.environ.get("PYTEST_XDIST_WORKER_COUNT", "")

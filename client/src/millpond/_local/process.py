@@ -22,8 +22,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, BinaryIO, Final
 
-from millpond import _system
 from millpond._local.wait import Steps, Wait
+from millpond._platform import system
 from millpond.wire.errors import InternalError, InvalidRequest, OperationTimeout
 
 LOG_BYTES_MAX: Final = 1 << 20
@@ -216,12 +216,12 @@ class BrokerProcess:
         """Suspend the process (SIGSTOP) and wait until it is suspended. Raises InvalidRequest if it is not
         running.
         """
-        _system.suspend(self._running(), is_suspended=self.is_paused)
+        system.suspend(self._running(), is_suspended=self.is_paused)
         self.is_paused = True
 
     def resume(self) -> None:
         """Resume the process (SIGCONT). Raises InvalidRequest if it is not running."""
-        _system.resume(self._running())
+        system.resume(self._running())
         self.is_paused = False
 
     def log(self, bytes_max: int = LOG_BYTES_MAX) -> str:
@@ -316,7 +316,7 @@ def _lock_log(log: BinaryIO) -> None:
     with contextlib.suppress(OSError):
         # If the log is locked already, or the file system has no locks, only the hint that
         # `has_running_writer` gives is lost.
-        _system.lock(log.fileno())
+        system.lock(log.fileno())
 
 
 def has_running_writer(log: Path) -> bool:
@@ -331,7 +331,7 @@ def is_locked(path: Path) -> bool:
     """Whether a process holds the lock of a file. False if there is no such file. Raises OSError."""
     try:
         with path.open("rb") as file:
-            _system.lock(file.fileno(), is_shared=True)
+            system.lock(file.fileno(), is_shared=True)
     except BlockingIOError:
         return True
     except FileNotFoundError:

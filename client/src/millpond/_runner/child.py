@@ -25,9 +25,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from millpond import _system
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Message, reason_of, reply_of
+from millpond._platform import system
 from millpond._runner import forks, running
 from millpond._runner.failures import described
 from millpond._runner.frames import READ_BYTES, Frames, LeaseFacts, Setup, frame
@@ -36,7 +36,7 @@ from millpond._runner.job import finished, is_asynchronous
 from millpond._runner.waiters import Waiters
 from millpond._runtime.own_loop import run_to_end
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 
 class _Message(Message[Any, Any]):
@@ -201,7 +201,7 @@ class _Child:
             yield
         finally:
             del self._leases[message.lease.number]
-            memory_bytes = _system.memory_bytes() if self._setup.tells_memory else 0
+            memory_bytes = system.memory_bytes() if self._setup.tells_memory else 0
             self.send("ended", message.lease.number, memory_bytes)
 
     def _report_failure(self, message: Any, error: BaseException) -> None:
@@ -244,7 +244,7 @@ class _Child:
             # With jobs still running, the worker has died. An ordinary exit would leave the processes behind
             # that those jobs have started.
             if self._leases:
-                _system.kill_own_family()
+                system.kill_own_family()
             self.failed()
         for what, *items in self._frames.add(data):
             if what == "job":
@@ -290,13 +290,13 @@ def _ignore_stop_signal(_number: int, _frame: object) -> None:
 
 
 def main(*from_parent: str) -> None:
-    """Run jobs for the worker that has started this process. `from_parent`: what `_system.Family` has
-    appended to the command line.
+    """Run jobs for the worker that has started this process. `from_parent`: what `_platform.system.Family`
+    has appended to the command line.
     """
-    signal.signal(_system.TERMINATE, _ignore_stop_signal)
+    signal.signal(system.TERMINATE, _ignore_stop_signal)
     signal.signal(signal.SIGINT, _ignore_stop_signal)
     with forks.guarded(), ExitStack() as stack:
-        sockets = _system.join_parent(*from_parent)
+        sockets = system.join_parent(*from_parent)
         for inherited in sockets:
             stack.enter_context(inherited)
             stack.enter_context(forks.private(inherited))

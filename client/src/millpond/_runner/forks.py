@@ -4,8 +4,8 @@
 - If it kept the signal handling, a SIGTERM to the child would end the parent's worker: both would share the
   socket by which the event loop hears of signals.
 
-Importing this module installs the hooks, and `_transport/channel.py` does so for every client. Workers run
-inside `guarded`, and the owners of other sockets wrap them in `private`.
+Importing this module installs the hooks, and `_transport/connection/channel.py` does so for every client.
+Workers run inside `guarded`, and the owners of other sockets wrap them in `private`.
 
 The parent's clients go on after a fork. In the child they raise ForkedClient, and closing them does nothing.
 gRPC's library does not survive a fork, so if the parent has ever connected, a new client in the child speaks
@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from millpond import _system
+from millpond._platform import system
 from millpond._runtime import process
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
@@ -82,7 +82,7 @@ def _before_fork() -> None:
     _forking.brokers = frozenset().union(*map(_resolve_address, addresses))
     if _guards:
         _forking.blocked = ExitStack()  # until the child has its own handlers
-        _forking.blocked.enter_context(_system.signals_blocked(_SIGNALS))
+        _forking.blocked.enter_context(system.signals_blocked(_SIGNALS))
 
 
 def _restore_signal_mask() -> None:
@@ -120,9 +120,9 @@ def _is_library_signal_handler(handler: Callable[..., Any] | int | None) -> bool
 def _sockets_connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
     """Return the descriptors of all sockets connected to these peers. gRPC does not expose its own."""
     found = []
-    for descriptor in _system.open_descriptors() if peers else ():
+    for descriptor in system.open_descriptors() if peers else ():
         with suppress(OSError):
-            opened = _system.wrap_descriptor(descriptor)
+            opened = system.wrap_descriptor(descriptor)
             try:
                 peer = opened.getpeername()
             finally:
@@ -141,6 +141,4 @@ def _redirect_to_devnull(descriptors: Iterable[int]) -> None:
     os.close(nothing)
 
 
-_system.at_fork(
-    before=_before_fork, after_in_parent=_restore_signal_mask, after_in_child=_after_fork_in_child
-)
+system.at_fork(before=_before_fork, after_in_parent=_restore_signal_mask, after_in_child=_after_fork_in_child)

@@ -20,14 +20,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from millpond._background import Tasks
 from millpond._core.worker.messages import Message, Verdict, fail_unreadable, reason_of
+from millpond._platform.background import Tasks
 from millpond._runner.failures import Failures
 from millpond._runner.job import Around, Handler
 from millpond._runner.variables import free_variables
 from millpond.wire.companions import REPLY_TO
 from millpond.wire.errors import OperationTimeout
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 ABANDONED_MAX: Final = 100
 """The worker ends with an error if more than `concurrency` plus this many handlers run past their

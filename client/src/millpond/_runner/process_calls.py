@@ -23,7 +23,7 @@ from millpond._runner.job import Handler, finished, is_asynchronous
 from millpond._runner.pool import ProcessHandlers
 from millpond._tracing.current import current_trace, in_trace
 from millpond.wire.errors import ClientClosed
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 
 class _CallLease(LocalHolder):

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, Final, Self
 
-from millpond import _system
+from millpond._platform import system
 from millpond._runner import forks
 from millpond._runner.frames import READ_BYTES, Frames, Setup, frame
 from millpond._runner.handlers import Work
@@ -65,7 +65,7 @@ class Process:
     """One child process of a pool and the socket to it. Created by `started`."""
 
     def __init__(
-        self, family: _system.Family, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, family: system.Family, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.pid: Final = family.process.pid
         self._family = family
@@ -89,7 +89,7 @@ class Process:
                 stack.enter_context(forks.private(held))
                 with lifeline:
                     arguments = "-c", _PROGRAM, json.dumps([*map(str, sys.path)])
-                    family = _system.Family(arguments, theirs, lifeline)
+                    family = system.Family(arguments, theirs, lifeline)
                 stack.callback(family.release)
             writer = None
             try:

@@ -14,12 +14,12 @@ import math
 from contextvars import Context, copy_context
 from typing import Any, Final
 
-from millpond._background import Tasks
 from millpond._core.worker.messages import Message
+from millpond._platform.background import Tasks
 from millpond._runner.handlers import Executor, Handlers, Source, Work
 from millpond._runner.job import end_forked_child, finished, is_from_signal, surrounded
 from millpond._runtime import process
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 STUBBORN_SECONDS: Final = 5.0
 """How long a handler may take to end once it is cancelled. After that its message is given up."""

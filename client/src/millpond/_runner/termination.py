@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Final
 
-from millpond import _system
+from millpond._platform import system
 
 END_SECONDS: Final = 10.0
 """How long a program may take to end by itself, after a signal has ended its workers."""
@@ -46,20 +46,20 @@ def has_signal(loop: asyncio.AbstractEventLoop) -> bool:
     if _ends and (wakeups := getattr(loop, "_ssock", None)) is not None:
         with suppress(OSError):
             unread = wakeups.recv(1 << 16, socket.MSG_PEEK)
-    return bool(_noted) or _system.TERMINATE in unread or signal.SIGINT in unread
+    return bool(_noted) or system.TERMINATE in unread or signal.SIGINT in unread
 
 
 def _note_signal_first() -> None:
     """Wrap the event loop's signal handler in one that first adds the signal to `_noted`."""
-    of_loop = signal.getsignal(_system.TERMINATE)
+    of_loop = signal.getsignal(system.TERMINATE)
 
     def note(number: int, frame: FrameType | None) -> None:
         _noted.add(number)
         if callable(of_loop):
             of_loop(number, frame)
 
-    signal.signal(_system.TERMINATE, note)
-    _system.resume_calls_after(_system.TERMINATE)  # as asyncio had it
+    signal.signal(system.TERMINATE, note)
+    system.resume_calls_after(system.TERMINATE)  # as asyncio had it
 
 
 def _end_all_workers() -> None:
@@ -80,14 +80,14 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
     """
     is_main = threading.current_thread() is threading.main_thread()
     # Only the main thread can install a handler, and a handler of the program is left alone.
-    if not is_main or (not _ends and signal.getsignal(_system.TERMINATE) is not signal.SIG_DFL):
+    if not is_main or (not _ends and signal.getsignal(system.TERMINATE) is not signal.SIG_DFL):
         yield
         return
     if not _ends:
         if loop is None:
-            signal.signal(_system.TERMINATE, lambda *_: _end_all_workers())
+            signal.signal(system.TERMINATE, lambda *_: _end_all_workers())
         else:
-            _system.add_signal_handler(loop, _system.TERMINATE, _end_all_workers)
+            system.add_signal_handler(loop, system.TERMINATE, _end_all_workers)
             _note_signal_first()
     key = object()
     _ends[key] = end
@@ -95,7 +95,7 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
         yield
     finally:
         if _ends.pop(key, None) is not None and not _ends:  # in a forked child, `_ends` was cleared
-            _system.remove_signal_handler(loop, _system.TERMINATE)
+            system.remove_signal_handler(loop, system.TERMINATE)
             _noted.clear()
             if _has_come.is_set():
                 _has_come.clear()
@@ -104,4 +104,4 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
                 timer.start()
 
 
-_system.at_fork(after_in_child=_ends.clear)
+system.at_fork(after_in_child=_ends.clear)

@@ -24,7 +24,7 @@ from millpond._core.worker.prefetcher import SOON_SECONDS
 from millpond._runner.handlers import Executor, Handlers, Source, Work
 from millpond._runner.job import call_with_hooks, end_forked_child, finished, needs_awaiting
 from millpond._runtime import process
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 AHEAD_SECONDS: Final = 0.05
 """The threads' inbox holds the messages that they can start within this time, because the event loop runs

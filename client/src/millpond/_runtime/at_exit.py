@@ -4,7 +4,7 @@ A program should close its clients. If it did not, and records are lost, this mo
 error and sets the exit status 120, which is also Python's status for output that could not be flushed at
 exit.
 
-`_transport/connection.py` registers each connection with `opened`.
+`_transport/connection/connection.py` registers each connection with `opened`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
-from millpond import _system
+from millpond._platform import system
 from millpond._runtime import process
 from millpond.wire.errors import ClientClosed, DeliveryFailed
 
@@ -90,9 +90,9 @@ def _deliver_all(left_open: list[OpenConnection]) -> bool:
     """Deliver the remaining records and report lost ones. Returns whether all were delivered."""
     # `sys.last_type` is the type of the uncaught exception that ends the program, if there is one.
     hurried = getattr(sys, "last_type", None) is KeyboardInterrupt
-    ends_at = _system.monotonic() + max((each.timeout for each in left_open), default=0.0)
+    ends_at = system.monotonic() + max((each.timeout for each in left_open), default=0.0)
     for connection in left_open:
-        left_s = INTERRUPTED_SECONDS if hurried else max(0.0, ends_at - _system.monotonic())
+        left_s = INTERRUPTED_SECONDS if hurried else max(0.0, ends_at - system.monotonic())
         try:
             _deliver_connection(connection, left_s)
         except DeliveryFailed as failed:
@@ -156,4 +156,4 @@ def _after_fork() -> None:
 
 
 atexit.register(_on_exit)
-_system.at_fork(after_in_child=_after_fork)
+system.at_fork(after_in_child=_after_fork)

@@ -20,7 +20,7 @@ import greenlet
 from gevent.monkey import get_original
 from gevent.selectors import GeventSelector
 
-from millpond import _system
+from millpond._platform import system
 from millpond._runtime import process
 
 _Seen: TypeAlias = tuple[asyncio.AbstractEventLoop | None, tuple[Any, ...]]
@@ -79,7 +79,7 @@ class Selector(GeventSelector):  # type: ignore[misc] # gevent has no types
         # one is parked for good.
         while self._forks != process.forks:
             self.close()  # its watchers would keep the child busy
-            _system.never_free(me)
+            system.never_free(me)
             gevent.get_hub().switch()
         # greenlet drops a tracer in which a signal handler has raised. Install it again, and show this loop.
         if greenlet.gettrace() is None:

@@ -17,8 +17,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from millpond import _system
-from millpond._background import Tasks
+from millpond._platform import system
+from millpond._platform.background import Tasks
 from millpond._runtime import grpc_noise, process
 from millpond._runtime.crossing import Crossing
 from millpond._runtime.locks import reentrant_lock
@@ -284,4 +284,4 @@ def _after_fork() -> None:
     _shared, _guard = None, reentrant_lock()  # another thread may have held the lock
 
 
-_system.at_fork(after_in_child=_after_fork)
+system.at_fork(after_in_child=_after_fork)

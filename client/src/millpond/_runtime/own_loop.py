@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from millpond import _system
+from millpond._platform import system
 from millpond._runtime import process
 
 LEFT_SECONDS: Final = 1.0
@@ -44,7 +44,7 @@ class OwnLoop(asyncio.SelectorEventLoop):
         if not self.green:  # the loop of another greenlet is no obstacle
             super()._check_running()  # type: ignore[misc] # the stubs lack it
 
-    time = staticmethod(_system.monotonic)
+    time = staticmethod(system.monotonic)
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:

@@ -4,7 +4,7 @@ An object that must not be used after a fork notes `forks` when it is created, a
 needs no system call.
 
 `check` and `check_clock` refuse a client at once, with the reason, in a process where it could only hang:
-with eventlet's threads, or with a stopped clock. `_transport/connection.py` calls both.
+with eventlet's threads, or with a stopped clock. `_transport/connection/connection.py` calls both.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from types import BuiltinFunctionType
 from typing import Any, Final
 from weakref import WeakSet
 
-from millpond import _system
+from millpond._platform import system
 from millpond.wire.errors import InvalidRequest
 
 CLOCK_SET_SECONDS: Final = 1.0
@@ -28,7 +28,7 @@ connections: WeakSet[Any] = WeakSet()
 has_used_grpc = False
 """Whether gRPC's core has run in this process, or in one from which it was forked."""
 is_grpc_usable = True
-"""Whether gRPC's core can be used. If not, links use `_transport/http2/`.
+"""Whether gRPC's core can be used. If not, links use `_transport/connection/http2/`.
 
 It cannot if it had run before a fork, even if all clients were closed, since its threads may outlive them.
 Nor can it under gevent, where those threads would wait for ever.
@@ -37,7 +37,7 @@ Nor can it under gevent, where those threads would wait for ever.
 
 def wall_clock_ahead_s() -> float:
     """Seconds by which the system's clock is ahead of `time.time()`. 0 unless a test library changed it."""
-    ahead = _system.wall_clock() - time.time()
+    ahead = system.wall_clock() - time.time()
     return ahead if abs(ahead) > CLOCK_SET_SECONDS else 0.0
 
 
@@ -68,7 +68,7 @@ def check_clock(loop_time: float) -> None:
     if isinstance(time.monotonic, BuiltinFunctionType):
         return  # no library has replaced the clock
     # The loop follows the replaced clock, and not the system's.
-    if abs(loop_time - time.monotonic()) < CLOCK_SET_SECONDS < abs(loop_time - _system.monotonic()):
+    if abs(loop_time - time.monotonic()) < CLOCK_SET_SECONDS < abs(loop_time - system.monotonic()):
         raise InvalidRequest(
             reason="a test library has stopped the clock of this event loop, so timeouts never end; with "
             "freezegun, use freeze_time(…, real_asyncio=True)"
@@ -82,8 +82,8 @@ def _after_fork() -> None:
     if connections:
         # Freeing the connections would run gRPC's core, and unregister sockets from a selector that the
         # parent shares.
-        _system.never_free(list(connections))
+        system.never_free(list(connections))
     connections.clear()
 
 
-_system.at_fork(after_in_child=_after_fork)
+system.at_fork(after_in_child=_after_fork)

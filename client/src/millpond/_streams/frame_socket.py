@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from typing import Any, Final, Protocol, TypeAlias
 
-from millpond import _system
+from millpond._platform import system
 from millpond._streams.race import race
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
@@ -132,7 +132,7 @@ class FrameSocket:
             if size <= COPIED_BYTES_MAX:
                 sent = self.connection.send(length + frame)
             elif self._tls is None:
-                sent = _system.send_together(self.connection, (length, frame))
+                sent = system.send_together(self.connection, (length, frame))
             else:
                 sent = self.connection.send(length + frame[: TLS_RECORD_BYTES - LENGTH_BYTES])
         except _NOT_NOW:
@@ -187,7 +187,7 @@ class FrameSocket:
                         continue
                 if sent < offered:
                     has_more = not isinstance(part, bytes)
-                    sent += _system.send_together(self.connection, waiting, has_more=has_more)
+                    sent += system.send_together(self.connection, waiting, has_more=has_more)
                 waiting = []
                 if sent == offered and not isinstance(part, bytes):
                     offered += len(part)
@@ -401,7 +401,7 @@ async def framed(
         connection.setblocking(False)
         if connection.family in (socket.AF_INET, socket.AF_INET6):  # a tunnel has a pair of sockets
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            _system.keep_alive(connection, KEEPALIVE_SECONDS)
+            system.keep_alive(connection, KEEPALIVE_SECONDS)
         if tls is not None:
             connection = tls.wrap_socket(
                 connection, server_side=host is None, server_hostname=host, do_handshake_on_connect=False

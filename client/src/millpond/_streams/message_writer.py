@@ -4,7 +4,7 @@ The stream's owner gives a generator of messages. While the stream is on gRPC, a
 the move to a direct connection (rule N5), plain calls write to the socket, and the task only waits for the
 end.
 
-The SDK's `_transport/stream_pump.py` and the broker's `rpc/streams.py` run the writers.
+The SDK's `_transport/connection/stream_pump.py` and the broker's `rpc/streams.py` run the writers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Notices: the control messages that the two ends of a stream put among its messages (rules N4 and N5).
 
-A notice begins with a zero byte, as no protobuf message does. The SDK's `_transport/stream_pump.py` and the
-broker's `rpc/streams.py` exchange them.
+A notice begins with a zero byte, as no protobuf message does. The SDK's
+`_transport/connection/stream_pump.py` and the broker's `rpc/streams.py` exchange them.
 """
 
 from __future__ import annotations

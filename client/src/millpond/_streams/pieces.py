@@ -3,8 +3,8 @@
 gRPC shows only whole messages. On a slow link, a large one would look like silence, and would hold up the
 pings and heartbeats that share its connection.
 
-Each end of a stream has one `Pieces`: in the SDK's `_transport/stream_pump.py` and `_transport/silence.py`,
-and in the broker's `rpc/streams.py` and `rpc/metadata.py`.
+Each end of a stream has one `Pieces`: in the SDK's `_transport/connection/stream_pump.py` and
+`_transport/connection/silence.py`, and in the broker's `rpc/streams.py` and `rpc/metadata.py`.
 """
 
 from __future__ import annotations

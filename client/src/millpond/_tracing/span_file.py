@@ -10,8 +10,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from millpond import _system
 from millpond._core.tracing import Span
+from millpond._platform import system
 
 
 def _line_of(span: Span) -> str:
@@ -36,9 +36,9 @@ class SpanFile:
         """Append spans, rotating the file first if they do not fit. Raises OSError."""
         data = "".join(map(_line_of, spans)).encode()
         while True:
-            descriptor = _system.open_to_append(self._path)
+            descriptor = system.open_to_append(self._path)
             try:
-                _system.lock(descriptor, waits=True)
+                system.lock(descriptor, waits=True)
                 found = os.fstat(descriptor)
                 if not self._is_current(found):
                     continue  # another process has renamed it meanwhile
@@ -50,7 +50,7 @@ class SpanFile:
                     left = left[os.write(descriptor, left) :]
                 return
             finally:
-                _system.unlock_and_close(descriptor)
+                system.unlock_and_close(descriptor)
 
     def _is_current(self, found: os.stat_result) -> bool:
         try:

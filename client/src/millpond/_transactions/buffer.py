@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from millpond._core.backoff import Deadline
 from millpond._core.producer.draft import Draft
-from millpond._core.retry import Deadline
 from millpond._transactions.parts import ProducerPart
 from millpond._transactions.tables import TablePart
 from millpond.wire.errors import (

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.producer.transaction import TransactionWrites
-from millpond._core.retry import Deadline
 from millpond._transactions.participant import Commit, Participant
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.producer.transactional import Transactional

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.producer.draft import Draft
 from millpond._core.producer.transaction import TransactionWrites
-from millpond._core.retry import Deadline
 from millpond._transactions.parts import ProducerPart
 from millpond._transport.producer.transactional import Transactional
 from millpond.wire.errors import MillpondError

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
-from millpond._core.serdes import SerdeContext
-from millpond._transport.connection import Connection
+from millpond._serde.serdes import SerdeContext
+from millpond._transport.connection.connection import Connection
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.topic import BoundTopic
 from millpond._transport.producer.transactional import Transactional

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
 from millpond._transport.producer.topic import BoundTopic
 from millpond.wire.errors import (
     BufferFull,

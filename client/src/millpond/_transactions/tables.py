@@ -13,15 +13,15 @@ from typing import Any, NamedTuple, TypeAlias
 from millpond._core.producer.accumulator import HashedPartition
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.transaction import TransactionWrites
-from millpond._core.stored_values import replacing
-from millpond._core.table_values import TableValues
+from millpond._core.tables.stored_values import replacing
+from millpond._core.tables.table_values import TableValues
 from millpond._transactions.participant import Commit, Participant
 from millpond._transactions.parts import Encoders, HasPart
 from millpond._transactions.records import enqueue_record
-from millpond.wire.batch import Batch
 from millpond.wire.errors import (
     MillpondError,
 )
+from millpond.wire.records.batch import Batch
 
 
 class Conflict(NamedTuple):

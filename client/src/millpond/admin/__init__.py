@@ -16,10 +16,10 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from millpond._core.admin.tolerance import FaultTolerance, fault_tolerance
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
 from millpond._core.mistaken_times import checked_offset
-from millpond._core.retry import Deadline
-from millpond._core.tolerance import FaultTolerance, fault_tolerance
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -33,7 +33,7 @@ from millpond._transport.admin.offsets import (
 )
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
@@ -62,7 +62,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.names import is_reserved_name
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.retention import check_retention
 from millpond.wire.timestamps import milliseconds
 

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from datetime import datetime
 from itertools import repeat
 
-from millpond._core.queue_settings import QueueSettings
+from millpond._core.admin.queue_settings import QueueSettings
+from millpond._core.backoff import Deadline
 from millpond._core.queue_topics import tiers
-from millpond._core.retry import Deadline
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
@@ -22,7 +22,7 @@ from millpond.wire.errors import Forbidden, InvalidRequest
 from millpond.wire.filters import parse_filter
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond.wire.ranges import OffsetSet
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 

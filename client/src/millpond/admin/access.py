@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from millpond._transport.admin import access as calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.credentials import (
     SALT_BYTES,

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from millpond._transport.admin.events import Query, list_events
-from millpond._transport.connection import Connection
-from millpond._transport.retry import is_transient
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import is_transient
 from millpond.wire.cluster_events import ClusterEvent, PartitionChange
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRequest, MillpondError

@@ -11,22 +11,22 @@ from datetime import datetime
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
 from millpond._core.mistaken_times import check_not_future, checked_offset, time_resembling
 from millpond._core.queue_topics import with_priorities
-from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
-from millpond._transport.connection import Connection
-from millpond._transport.retry import Retry
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest
 from millpond.wire.names import check_consumer_group_name, is_reserved_name
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 SHIFT_MAX: Final = 1 << 62

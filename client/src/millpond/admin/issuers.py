@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from millpond._transport.admin import access as calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.durations import Duration
 
 

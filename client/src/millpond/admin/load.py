@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from millpond._transport.admin.load import measure_load
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import AsDict
 from millpond.wire.durations import Duration
 

@@ -18,10 +18,10 @@ from itertools import zip_longest
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
-from millpond._core.found_records import with_epoch
+from millpond._core.admin.found_records import with_epoch
+from millpond._core.backoff import Deadline
 from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
 from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of, tiers
-from millpond._core.retry import Deadline
 from millpond._transport.admin import queues as settings
 from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
@@ -39,7 +39,7 @@ from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.rate_topics import group_in, rate_topics_of
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 State = Literal["ready", "leased", "waiting", "dead"]

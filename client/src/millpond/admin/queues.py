@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Unpack
 
-from millpond._core.queue_settings import Order as Order  # noqa: PLC0414 - as above
-from millpond._core.queue_settings import QueueChanges as QueueChanges  # noqa: PLC0414 - as above
-from millpond._core.queue_settings import QueueSettings as QueueSettings  # noqa: PLC0414 - as above
-from millpond._core.queue_settings import encode_settings, parse_settings
+from millpond._core.admin.queue_settings import Order as Order  # noqa: PLC0414 - as above
+from millpond._core.admin.queue_settings import QueueChanges as QueueChanges  # noqa: PLC0414 - as above
+from millpond._core.admin.queue_settings import QueueSettings as QueueSettings  # noqa: PLC0414 - as above
+from millpond._core.admin.queue_settings import encode_settings, parse_settings
 from millpond._transport.admin import queues as calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
 from millpond.wire.durations import Backoff as Backoff  # noqa: PLC0414 - programs import it from here
 from millpond.wire.durations import Duration

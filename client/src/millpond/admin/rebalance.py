@@ -16,14 +16,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from millpond._core.admin.rebalance import Move, interrupted_moves, min_insync_after, plan
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.queue_topics import owner_of
-from millpond._core.rebalance import Move, interrupted_moves, min_insync_after, plan
-from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import AsDict
 from millpond.wire.durations import Duration, in_seconds, is_number
 from millpond.wire.errors import (
@@ -36,7 +36,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.feature_levels import MOVE_THROTTLE_LEVEL
 from millpond.wire.names import is_reserved_name
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 POLL_SECONDS: Final = 1.0
 """The interval between two checks of the new replicas' progress."""

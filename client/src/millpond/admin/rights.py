@@ -8,7 +8,7 @@ from types import EllipsisType
 from typing import Any, Literal
 
 from millpond._transport.admin import rights as calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig

@@ -12,18 +12,18 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from millpond._core.failure_kinds import FailureKind as FailureKind  # noqa: PLC0414 - public here
-from millpond._core.failure_kinds import first_line as first_line  # noqa: PLC0414 - public here
-from millpond._core.failure_kinds import kind_of_reason as kind_of_reason  # noqa: PLC0414 - public here
-from millpond._core.found_records import with_epoch
-from millpond._core.matching import has_field as has_field  # noqa: PLC0414 - its public place
-from millpond._core.matching import has_text as has_text  # noqa: PLC0414 - its public place
+from millpond._core.admin.failure_kinds import FailureKind as FailureKind  # noqa: PLC0414 - public here
+from millpond._core.admin.failure_kinds import first_line as first_line  # noqa: PLC0414 - public here
+from millpond._core.admin.failure_kinds import kind_of_reason as kind_of_reason  # noqa: PLC0414 - public here
+from millpond._core.admin.found_records import with_epoch
+from millpond._core.admin.matching import has_field as has_field  # noqa: PLC0414 - its public place
+from millpond._core.admin.matching import has_text as has_text  # noqa: PLC0414 - its public place
+from millpond._core.admin.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
+from millpond._core.admin.scans import Scan as Scan  # noqa: PLC0414 - its public place
+from millpond._core.admin.scans import Span, foreign_cursor, in_turn, merged, spans_of
+from millpond._core.admin.scans import cursor_of as cursor_of  # noqa: PLC0414 - its public place
+from millpond._core.backoff import Deadline
 from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
-from millpond._core.retry import Deadline
-from millpond._core.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
-from millpond._core.scans import Scan as Scan  # noqa: PLC0414 - its public place
-from millpond._core.scans import Span, foreign_cursor, in_turn, merged, spans_of
-from millpond._core.scans import cursor_of as cursor_of  # noqa: PLC0414 - its public place
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
@@ -33,7 +33,7 @@ from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.rate_topics import group_in
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 T = TypeVar("T")
 

@@ -8,14 +8,14 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from millpond._core.models import is_model
-from millpond._core.typed_json import Json, schemas_of
+from millpond._serde.models import is_model
+from millpond._serde.typed_json import Json, schemas_of
 from millpond._transport.admin.schemas import ask
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import IncompatibleSchema, Outcome, SchemaProtected, UnknownSchema
-from millpond.wire.schemas import Kind
+from millpond.wire.schemas.framing import Kind
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,9 +12,9 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import PartitionView, TopicView
 from millpond._core.queue_topics import dead_letter, dead_letters, owner_of, place_of, tiers
-from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as group_calls
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.offsets import (
@@ -40,7 +40,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.rate_topics import rate_topics_of
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 AT_ONCE: Final = 16
 """The most groups that are described concurrently."""

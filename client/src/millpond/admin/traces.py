@@ -10,17 +10,17 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, NamedTuple
 
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
 from millpond._core.tracing import Span
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.consumer import Consumer
 from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import TRACES
 from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRequest, OperationTimeout, UnknownTopic
 from millpond.wire.partitioner import partition_for
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 SPANS_MAX: Final = 200_000

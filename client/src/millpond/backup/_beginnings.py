@@ -13,7 +13,7 @@ from typing import Any, Final
 from millpond._core.backup.snapshot import Snapshot
 from millpond._transport.backup import restoring
 from millpond._transport.backup.calls import StoredGroup, StoredTopic
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest
 

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from millpond._core.backup import chains
-from millpond._core.backup.comparing import may_lose_records
+from millpond._core.backup.divergence import may_lose_records
 from millpond._core.backup.planning import fallback_copy, usable, within
 from millpond._core.backup.snapshot import (
     NO_TERM,
@@ -59,8 +59,8 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     OperationTimeout,
 )
-from millpond.wire.record import TopicPartition
-from millpond.wire.schemas import SCHEMAS_TOPIC
+from millpond.wire.records.record import TopicPartition
+from millpond.wire.schemas.framing import SCHEMAS_TOPIC
 
 PIECE_BYTES: Final = 4 << 20
 SHORT_RECORDS: Final = 2000

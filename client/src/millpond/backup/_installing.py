@@ -9,7 +9,7 @@ from typing import Any
 from millpond._core.cluster_view import ClusterView
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.origins import EARLIER_NOTE
 from millpond.wire.rebalance_throttle import decode_throttle
 

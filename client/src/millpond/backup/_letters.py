@@ -21,15 +21,15 @@ from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
 from millpond._transport.backup.queue_states import LettersOnTheirWay
 from millpond._transport.backup.records import Diverged, RecordReader
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._concurrency import SMALL_AT_ONCE, run_bounded
 from millpond.backup._scope import Scope
-from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
-from millpond.wire.header import Attributes, parse_header
 from millpond.wire.ranges import OFFSET_MAX
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import decode_batch, parse_batch
+from millpond.wire.records.header import Attributes, parse_header
+from millpond.wire.records.record import TopicPartition
 
 QueueKey = tuple[str, int, str]
 """A topic, a partition and a group."""

@@ -12,9 +12,9 @@ from functools import partial
 from millpond._transport.admin.ends import Logs
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.backup.calls import Mark
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._scope import Scope
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 def marks_of(logs: Logs) -> Iterator[Mark]:

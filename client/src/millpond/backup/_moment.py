@@ -21,7 +21,7 @@ from millpond._transport.backup import calls
 from millpond._transport.backup.holding import CommitsSeen, Hold, between_commits
 from millpond._transport.backup.holding_scheduled import while_nothing_is_due
 from millpond._transport.backup.queue_states import QueueStates
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.backup._concurrency import SMALL_AT_ONCE, both, run_bounded
 from millpond.backup._letters import LetterWatch, QueueKey
@@ -29,7 +29,7 @@ from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._scheduled import Scheduled, ScheduledReader
 from millpond.backup._scope import Scope
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 QUEUES_TOPIC: Final = "__queues"
 """The internal topic in which brokers store the progress of work queues."""

@@ -15,11 +15,11 @@ from millpond._core.backup.companions import owners_first
 from millpond._core.backup.snapshot import TopicCopy
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup.calls import topic_of
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 from millpond.wire.origins import ORIGIN_NOTE, notes_of_complete_copy
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 async def complete_lineages(

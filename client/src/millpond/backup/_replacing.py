@@ -22,7 +22,7 @@ from millpond.tasks._rules.releases import is_declaration_key
 from millpond.tasks._rules.ticks import is_key_of_ticks
 from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.wire.companions import TO_BE_REPLACED
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 LOOKS_MAX: Final = 5
 """How often a topic is checked and closed, if workers declare something in between each time."""

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from millpond._core.backup.snapshot import LogStamp, Page, Piece, ScheduledCopy, Snapshot
 from millpond._transport.backup import calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._concurrency import run_bounded
 from millpond.backup._scope import Scope
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 
 

@@ -25,12 +25,12 @@ from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
 from millpond._transport.backup.outage import Outage
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.errors import (
     MillpondError,
     UnknownTopic,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 T = TypeVar("T")
 

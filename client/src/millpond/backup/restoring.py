@@ -37,7 +37,6 @@ from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, snapshots
 from millpond.client import Client
 from millpond.wire.as_dict import AsDict
-from millpond.wire.copied_batches import Part, nothing_in, parts_of
 from millpond.wire.errors import (
     CorruptBatch,
     GroupNotEmpty,
@@ -49,8 +48,9 @@ from millpond.wire.errors import (
 )
 from millpond.wire.names import check_topic_name
 from millpond.wire.origins import request_for_copy
-from millpond.wire.record import TopicPartition
-from millpond.wire.schemas import SCHEMAS_TOPIC
+from millpond.wire.records.copied_batches import Part, nothing_in, parts_of
+from millpond.wire.records.record import TopicPartition
+from millpond.wire.schemas.framing import SCHEMAS_TOPIC
 
 NAMED_MAX: Final = 10
 """The most topics named in an error, or rights in a note."""

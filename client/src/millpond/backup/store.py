@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 from urllib.parse import unquote
 
-from millpond import _system
+from millpond._platform import system
 from millpond.backup.bucket import AWAY_SECONDS, ObjectStore
 from millpond.backup.bucket_lock import LOCK
 from millpond.wire.durations import Duration
@@ -165,7 +165,7 @@ def _lock_directory(root: Path, *, is_writing: bool) -> int | None:
             raise
         return None
     try:
-        _system.lock(lock, is_shared=not is_writing)
+        system.lock(lock, is_shared=not is_writing)
     except BlockingIOError:
         os.close(lock)
         raise DirectoryInUse(path=str(root), holder="another backup or restore") from None
@@ -222,7 +222,7 @@ class DirectoryStore:
                 for start in range(0, max(1, len(data)), _SYNC_BYTES):
                     file.write(memoryview(data)[start : start + _SYNC_BYTES])
                     file.flush()
-                    _system.sync_file(descriptor)
+                    system.sync_file(descriptor)
             beside.replace(path)
             _sync_directory(path.parent)
         except OSError as error:
@@ -237,7 +237,7 @@ class DirectoryStore:
 def _sync_directory(directory: Path) -> None:
     """Make an entry durable, where the file system can: network shares often cannot."""
     with suppress(OSError):
-        _system.sync_directory(directory)
+        system.sync_directory(directory)
 
 
 def new_name(prefix: str) -> str:

@@ -48,7 +48,7 @@ from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import (
     CorruptBatch,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,7 +5,7 @@ its only public name.
 
 Internal modules:
 
-- `transport` is the kombu transport, built on `queues`, `exchanges` and `feeds`.
+- `transport` is the kombu transport, built on `queues`, `exchanges` and `_consumer_threads`.
 - `backend` stores results, and `chords` stores chord members.
 - `session` opens the one client that these modules share in each process.
 - `_replies` implements the reply queues for `rpc://`.

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from millpond._core.consumer.member import Position as Position  # noqa: PLC0414 - for this package
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 if TYPE_CHECKING:
-    from millpond._transport.connection import Connection
+    from millpond._transport.connection.connection import Connection
     from millpond.celery.session import CelerySession
     from millpond.sync.consumer import Consumer
 

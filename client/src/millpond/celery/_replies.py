@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from millpond.celery import exchanges
+from millpond.celery._consumer_threads import POLL_SECONDS, Feed, Inbox, Window, fail
 from millpond.celery._positions import Position, reached, resumed
-from millpond.celery.feeds import POLL_SECONDS, Feed, Inbox, Window, fail
 from millpond.celery.queues import Arrival, Verdict
 from millpond.celery.session import CelerySession, log
 from millpond.errors import OffsetOutOfRange, UnknownTopic

@@ -25,11 +25,11 @@ from kombu.utils import json, uuid
 
 import millpond
 from millpond.celery import _direct_queues, _options, _private_parts, exchanges, queues
+from millpond.celery._consumer_threads import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery._outages import for_caller, waiting, waits_out_outages
 from millpond.celery._replies import ReplyFeed, replies_of
 from millpond.celery.address import SCHEME, Address
 from millpond.celery.exchanges import DEFAULT, Routes, TemporaryQueue
-from millpond.celery.feeds import Feed, Inbox, QueueFeed, TapFeed, Window
 from millpond.celery.queues import Arrival, Settle, Verdict
 from millpond.celery.session import TEMPORARY_ERRORS, CelerySession, log, reach, session_of
 from millpond.errors import Forbidden, InvalidConfig, RecordTooLarge, UnknownTopic

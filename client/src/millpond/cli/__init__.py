@@ -16,7 +16,8 @@ from importlib.util import find_spec
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from millpond import __version__, _system
+from millpond import __version__
+from millpond._platform import system
 
 FAILED: Final = 1
 USAGE_ERROR: Final = 2
@@ -174,7 +175,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return TERMINATED if isinstance(interrupt, Terminated) else INTERRUPTED
     except OSError as error:  # an error of the flush; others were reported where they happened
         _silence_broken_streams()
-        if _system.is_broken_pipe(error):
+        if system.is_broken_pipe(error):
             return 0
         print(f"millpond: cannot write the output: {error.strerror}", file=sys.stderr)
         return FAILED
@@ -222,8 +223,8 @@ def _run(arguments: list[str]) -> int:
             print(f"millpond {__version__}")
             return 0
         case [name, *_] if name in COMMANDS:
-            if name in SERVERS and not _system.IS_POSIX:
-                return _print_usage_error(_system.NEEDS_POSIX.format(f"millpond {name}"))
+            if name in SERVERS and not system.IS_POSIX:
+                return _print_usage_error(system.NEEDS_POSIX.format(f"millpond {name}"))
             extra = COMMANDS[name].extra
             if is_missing(extra):
                 return _print_usage_error(

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, Self
 
-from millpond import _system
+from millpond._platform import system
 
-NUMBERS: Final = tuple(filter(None, (signal.SIGINT, signal.SIGTERM, _system.HANG_UP)))
+NUMBERS: Final = tuple(filter(None, (signal.SIGINT, signal.SIGTERM, system.HANG_UP)))
 """The signals that are caught. SIGHUP means that the terminal was closed, and is ignored after any other
 signal or a first SIGHUP. That is because it comes twice, from the shell and from the system, and closing a
 terminal must not interrupt a running clean-up.
@@ -37,7 +37,7 @@ class Interrupts:
 
     def __enter__(self) -> Self:
         for number in NUMBERS:
-            if number is _system.HANG_UP and signal.getsignal(number) is signal.SIG_IGN:
+            if number is system.HANG_UP and signal.getsignal(number) is signal.SIG_IGN:
                 continue  # nohup: the command must outlive the terminal
             self._before[number] = signal.signal(number, self._on_signal)
         return self
@@ -69,7 +69,7 @@ class Interrupts:
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         # This runs between any two instructions of the main thread, so it only records the signal. It raises
         # only for a second signal before `tell`.
-        if number == _system.HANG_UP and self._is_asked:
+        if number == system.HANG_UP and self._is_asked:
             return
         self._is_asked = True
         if self._call is None:

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from millpond._core.admin.scans import cursor_of, spans_of
 from millpond._core.consumer.record_batch import RecordBatch
-from millpond._core.scans import cursor_of, spans_of
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 
 if TYPE_CHECKING:
     from millpond import Client

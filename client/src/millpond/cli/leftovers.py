@@ -35,7 +35,7 @@ async def report(leftovers: AsyncIterator[str]) -> None:
 async def unfinished_before(client: Client, topic: str, offsets: dict[int, int]) -> list[str]:
     """Describe each queue's unfinished messages before these offsets. An error here is only a warning."""
     from millpond._core.queue_topics import owner_of  # noqa: PLC0415 - `--help` does not need it
-    from millpond.wire.record import TopicPartition  # noqa: PLC0415 - likewise
+    from millpond.wire.records.record import TopicPartition  # noqa: PLC0415 - likewise
 
     owner = topic if topic.endswith(DEAD_LETTERS) else owner_of(topic, client.connection.view.topics)
     ends = {TopicPartition(topic, number): offset for number, offset in offsets.items()}

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from millpond import _system
+from millpond._platform import system
 from millpond.cli import Terminated
 from millpond.cli.hints import is_default_cluster, remember
 from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, say
@@ -249,8 +249,8 @@ def with_client(
             task.cancel()
 
         # Only the main thread receives signals. A signal that the parent process ignored stays ignored.
-        if threading.current_thread() is threading.main_thread() and _has_default_handler(_system.TERMINATE):
-            _system.add_signal_handler(asyncio.get_running_loop(), _system.TERMINATE, terminate)
+        if threading.current_thread() is threading.main_thread() and _has_default_handler(system.TERMINATE):
+            system.add_signal_handler(asyncio.get_running_loop(), system.TERMINATE, terminate)
         try:
             with _recording_interrupts(interrupts):
                 async with (

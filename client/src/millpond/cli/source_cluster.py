@@ -35,8 +35,8 @@ class Source:
 
     async def connect(self, address: str, timeout_s: float) -> Client:
         """Return an open client. Raises the errors of `millpond.connect`."""
-        from millpond._transport.authorization import authorization_of  # noqa: PLC0415 - help needs no grpc
-        from millpond._transport.tls import switch, tls_files  # noqa: PLC0415 - as above
+        from millpond._transport.connection.authorization import authorization_of  # noqa: PLC0415 - help needs no grpc
+        from millpond._transport.connection.tls import switch, tls_files  # noqa: PLC0415 - as above
         from millpond.client import DIRECT_VARIABLE, Client  # noqa: PLC0415 - as above
 
         # Not `millpond.connect`, which would take what is missing from the standby's variables.

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final, TypeVar
 
-from millpond import _system
+from millpond._platform import system
 from millpond.cli.terminal import harmless
 
 READ_BYTES: Final = 4 << 20
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 def _needs_thread(fd: int) -> bool:
-    return not (stat.S_ISREG(os.fstat(fd).st_mode) or _system.can_poll(fd))
+    return not (stat.S_ISREG(os.fstat(fd).st_mode) or system.can_poll(fd))
 
 
 def _in_thread(call: Callable[[], T]) -> Future[T]:
@@ -66,7 +66,7 @@ class _ReadinessPoller:
         """Whether the descriptor is ready. Also true if the operation would fail, which then reports the
         reason.
         """
-        return self.always or _system.is_ready(self._fd, for_writing=self._for_writing)
+        return self.always or system.is_ready(self._fd, for_writing=self._for_writing)
 
     async def wait(self) -> None:
         if self.now():
@@ -204,7 +204,7 @@ class Sink:
                         time.sleep(RETRY_SECONDS)
                     left = left[written or 0 :]
         except OSError as error:
-            if _system.is_broken_pipe(error):
+            if system.is_broken_pipe(error):
                 raise BrokenPipeError from None
             raise
 
@@ -212,8 +212,8 @@ class Sink:
         """Wait until the reader closes its end, and raise BrokenPipeError, even if nothing was written. Where
         the system cannot tell, only the next write notices it.
         """
-        can_tell = self._ready is not None and _system.can_poll(self._fd)
+        can_tell = self._ready is not None and system.can_poll(self._fd)
         while True:
-            if can_tell and _system.is_hung_up(self._fd):
+            if can_tell and system.is_hung_up(self._fd):
                 raise BrokenPipeError
             await asyncio.sleep(CLOSED_CHECK_SECONDS)

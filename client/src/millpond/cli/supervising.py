@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from millpond import _system
+from millpond._platform import system
 from millpond.cli.liveness import answering
 from millpond.tasks._working.metrics import prometheus
 from millpond.tasks._working.trackers import trackers
@@ -95,7 +95,7 @@ def _watch(workers: Sequence[Worker], has_ended: threading.Event, home: Path) ->
         os._exit(1)
     with suppress(OSError):
         os.chdir(home)
-    _system.start_again()
+    system.start_again()
 
 
 def _flush() -> None:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from millpond._core.rebalance import min_insync_after
-from millpond._core.tolerance import users_first
+from millpond._core.admin.rebalance import min_insync_after
+from millpond._core.admin.tolerance import users_first
 from millpond._core.wording import counted, listed
 from millpond.cli.hints import here
 from millpond.cli.output import say
 
 if TYPE_CHECKING:
+    from millpond._core.admin.rebalance import Move
+    from millpond._core.admin.tolerance import FaultTolerance
     from millpond._core.cluster_view import TopicView
-    from millpond._core.rebalance import Move
-    from millpond._core.tolerance import FaultTolerance
 
 
 def tolerance_text(tolerance: FaultTolerance | None) -> str:

@@ -17,7 +17,7 @@ The worker also runs any other `App` used by the `tasks.py` of an installed Djan
 
 from typing import TYPE_CHECKING, Any
 
-from millpond._lazy import at_first_use
+from millpond._platform.lazy import at_first_use
 
 if TYPE_CHECKING:
     from millpond.django.backend import Backend

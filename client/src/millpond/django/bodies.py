@@ -15,10 +15,10 @@ from django.utils import timezone
 from msgspec import json
 from msgspec.structs import replace
 
-from millpond import _system
 from millpond._jobs.backend_types import Put
 from millpond._jobs.call import encode
 from millpond._jobs.status import Status
+from millpond._platform import system
 from millpond.django._arguments import as_given, plain, signature_of
 from millpond.django.framework import (
     Task,
@@ -124,7 +124,7 @@ class _Attempt:
 
     @property
     def _is_late(self) -> bool:
-        return _system.monotonic() >= self._job.limit_at
+        return system.monotonic() >= self._job.limit_at
 
     def checked(self, value: object) -> Any:
         """Return the function's value as plain JSON.

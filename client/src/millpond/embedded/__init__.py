@@ -16,11 +16,11 @@ Only one process at a time can open a queue. Other processes can write to it wit
 thread-safe. This package does not require grpc or pysyncobj.
 """
 
-from millpond import _system
+from millpond._platform import system
 from millpond.wire import errors as _errors
 
-if not _system.IS_POSIX:  # the broker's storage cannot even be imported there
-    raise _errors.InvalidRequest(reason=_system.NEEDS_POSIX.format("the embedded queue"))
+if not system.IS_POSIX:  # the broker's storage cannot even be imported there
+    raise _errors.InvalidRequest(reason=system.NEEDS_POSIX.format("the embedded queue"))
 
 from millpond.embedded._consumer import Consumer
 from millpond.embedded.lazy_table import LazyTable

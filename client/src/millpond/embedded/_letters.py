@@ -36,8 +36,8 @@ from millpond.embedded.settings import Settings, note_letters_expire
 from millpond.embedded.work_log import WorkLog, idle_table
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, OffsetOutOfRange
-from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.ranges import OffsetSet, ranges_of
+from millpond.wire.records.header import KEYED_ID_MIN
 from millpond_broker.core.queues.administration import State, locate
 from millpond_broker.core.queues.dead_letter_format import encode_dead_letters
 from millpond_broker.core.queues.lease_table import LeaseTable

@@ -28,7 +28,7 @@ from millpond.wire.errors import (
     UnknownPartition,
 )
 from millpond.wire.names import check_group_name
-from millpond.wire.record import NO_HEADERS, mark_consumed
+from millpond.wire.records.record import NO_HEADERS, mark_consumed
 from millpond.wire.timestamps import milliseconds
 
 _READ_BYTES: Final = 1 << 20

@@ -37,7 +37,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import DISK_FULL, Files

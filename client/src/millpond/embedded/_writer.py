@@ -13,7 +13,6 @@ from millpond.embedded._store import Store
 from millpond.embedded.columns import Pair, check_record, columns_of, results_of
 from millpond.embedded.partition import PendingAppend
 from millpond.embedded.sending import SendOptions
-from millpond.wire.batch import encode_batch
 from millpond.wire.errors import (
     CorruptBatch,
     InvalidConfig,
@@ -23,6 +22,7 @@ from millpond.wire.errors import (
     StorageFull,
 )
 from millpond.wire.partitioner import partition_for
+from millpond.wire.records.batch import encode_batch
 
 
 class Writer:

@@ -7,10 +7,10 @@ from typing import Final
 
 from millpond.embedded.partition import PendingAppend
 from millpond.embedded.sending import SendOptions
-from millpond.wire.batch import ANONYMOUS, Batch, Producer, encode_batch
 from millpond.wire.errors import MillpondError, Outcome, PartialDelivery, RecordTooLarge
 from millpond.wire.partitioner import partition_for
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import ANONYMOUS, Batch, Producer, encode_batch
+from millpond.wire.records.record import Headers
 
 BATCH_RECORDS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 1 << 20

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
 from millpond._jobs.owner.change import Write
 from millpond.embedded._open_days import OpenDays
 from millpond.embedded.commits import Commits

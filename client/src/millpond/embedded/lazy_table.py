@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic, Self
 
-from millpond._core.keys.coding import Coding
-from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
-from millpond._core.retry import Deadline
-from millpond._core.serdes import Key, Value
+from millpond._core.backoff import Deadline
+from millpond._core.tables.keys.coding import Coding
+from millpond._core.tables.keys.entries import Entry, Write, checked_version, outcomes_of
 from millpond._jobs.owner.change import Partition
 from millpond._jobs.owner.change import Write as JobWrite
+from millpond._serde.serdes import Key, Value
 from millpond.embedded.keys import Keys
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS

@@ -18,8 +18,8 @@ from typing import Final
 
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.errors import CorruptBatch, MillpondError
+from millpond.wire.records.batch import Batch, encode_batch
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from millpond._core.consumer.record_batch import PackedBatch
-from millpond.wire.batch import Batch, decode_batch
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, Outcome, OutOfOrderSequence, StorageFailed
-from millpond.wire.record import Record
+from millpond.wire.records.batch import Batch, decode_batch
+from millpond.wire.records.record import Record
 from millpond_broker.storage.cleaning import CleaningJob, CleaningReport, Pace, clean
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log

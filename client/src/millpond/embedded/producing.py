@@ -27,7 +27,6 @@ from millpond.embedded.sending import HeadersLike, SendOptions, at_once, later
 from millpond.embedded.settings import Settings, stored_settings
 from millpond.embedded.shield import Shield
 from millpond.embedded.spool import DIRECTORY, MORE_DIRECTORY, framed
-from millpond.wire import batch as wire
 from millpond.wire.companions import Priority
 from millpond.wire.durations import Duration
 from millpond.wire.errors import (
@@ -38,6 +37,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
+from millpond.wire.records import batch as wire
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.files import DISK_FULL, File, Files, OsFiles
 

@@ -17,8 +17,6 @@ from typing import Any, Literal, Self, TypeVar, overload
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.consumer.subscription import Stop
-from millpond._core.keys.coding import Coding
-from millpond._core.keys.entries import check_lazy_options
 from millpond._core.option_names import with_checked_options
 from millpond._core.priorities import Priorities, weights_of
 from millpond._core.queue_messages import (
@@ -30,9 +28,11 @@ from millpond._core.queue_messages import (
     checked_wait,
 )
 from millpond._core.schedule_times import when_of
-from millpond._core.serdes import Deserializer, Key, Serializer, Value, table_key_deserializer
-from millpond._core.stored_values import value_serdes
+from millpond._core.tables.keys.coding import Coding
+from millpond._core.tables.keys.entries import check_lazy_options
+from millpond._core.tables.stored_values import value_serdes
 from millpond._runner.polling import check_on_bad_record
+from millpond._serde.serdes import Deserializer, Key, Serializer, Value, table_key_deserializer
 from millpond.embedded._consumer import Consumer
 from millpond.embedded._places import TOPIC
 from millpond.embedded._reader import Reader
@@ -55,7 +55,7 @@ from millpond.wire.errors import (
 from millpond.wire.fair import checked_fair
 from millpond.wire.names import check_group_name
 from millpond.wire.partitioner import partition_for
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.files import Files
 

@@ -36,11 +36,11 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.embedded.sending import CRON, DELAYED_AT, DUE, GIVEN, ID
 from millpond.wire import companions
-from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import MillpondError
 from millpond.wire.partitioner import partition_for
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import Batch, Producer, encode_batch
+from millpond.wire.records.record import Headers
 
 MESSAGES_MAX: Final = 1_000
 """The most messages that are produced, or moved, in one step. The rest follow at the next `Intake.poll`."""

@@ -14,7 +14,7 @@ from millpond._core.schedule_times import When
 from millpond.embedded._places import SCHEDULED, place_of
 from millpond.wire.companions import EXPIRES, companion
 from millpond.wire.durations import Duration, ttl_ms
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 from millpond.wire.schedules import AHEAD_MS_MAX, ID_BYTES_MAX
 
 DUE: Final = "due"

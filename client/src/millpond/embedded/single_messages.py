@@ -28,10 +28,10 @@ from millpond.embedded._places import LETTERS
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.work import ASK_SECONDS
 from millpond.embedded.work_queues import WorkQueues
-from millpond.wire.batch import Batch
 from millpond.wire.errors import InvalidConfig, OffsetOutOfRange, OperationTimeout, UnknownGroup
 from millpond.wire.ranges import OffsetSet, Range
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 from millpond_broker.core.queues import administration, cancelling
 from millpond_broker.core.queues.administration import Located, State

@@ -27,10 +27,10 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.partition import PendingAppend
 from millpond.embedded.scheduled import Scheduler
 from millpond.embedded.shield import Arrivals
-from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.errors import CorruptBatch, MillpondError
-from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
-from millpond.wire.header import CRC_START, HEADER_BYTES, parse_header
+from millpond.wire.records.batch import Batch, parse_batch
+from millpond.wire.records.frame import FRAME_BYTES, check_frame, pack_frame
+from millpond.wire.records.header import CRC_START, HEADER_BYTES, parse_header
 from millpond_broker.storage.files import File, Files
 
 DIRECTORY: Final = "spool"

@@ -13,10 +13,9 @@ from operator import ge
 from types import TracebackType
 from typing import Any, Final, Literal, Self
 
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.record_batch import Reading, deserialize_record
-from millpond._core.retry import Deadline
-from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
-from millpond._core.stored_values import (
+from millpond._core.tables.stored_values import (
     Stored,
     UnreadableKeys,
     changed_value,
@@ -26,6 +25,7 @@ from millpond._core.stored_values import (
     value_of,
     values_of,
 )
+from millpond._serde.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
 from millpond.embedded._places import TOPIC
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals

@@ -47,7 +47,7 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond.wire.ranges import Range
-from millpond.wire.record import Record
+from millpond.wire.records.record import Record
 from millpond.wire.turns import Turns
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import LEADER_EPOCH, Partition, PendingAppend
-from millpond.wire.batch import DecodedBatch, parse_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.records.batch import DecodedBatch, parse_batch
 from millpond_broker.core.coordination import Event, is_snapshot_due, load, slices
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
 from millpond_broker.core.queues.events import ProgressLoaded

@@ -18,12 +18,12 @@ from types import TracebackType
 from typing import Any, Final, Generic, Self, Unpack
 
 from millpond._core.consumer.record_batch import Reading, deserialize_record
-from millpond._core.serdes import Key, MaybeNone, Value
 from millpond._core.worker.messages import Message, reason_of
 from millpond._runner.polling import FILL_SECONDS, checked_max_messages, readable_only
 from millpond._runner.running import RunOptions, validate_run_arguments
 from millpond._runner.termination import on_sigterm
 from millpond._runtime.own_loop import run_to_end
+from millpond._serde.serdes import Key, MaybeNone, Value
 from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
 from millpond.embedded.sending import has_expired

@@ -20,9 +20,9 @@ from millpond.client import Client
 from millpond.mirror._schemas import follow_schemas
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._topics import Topics, Wanted
-from millpond.wire.copied_batches import Part, nothing_in, parts_of
 from millpond.wire.errors import BrokerNotReady
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.copied_batches import Part, nothing_in, parts_of
+from millpond.wire.records.record import TopicPartition
 
 
 class Applier:

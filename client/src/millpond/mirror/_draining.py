@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.admin._lanes import LaneAdmin
 from millpond.backup._concurrency import run_bounded
 from millpond.backup._copying import Copied, Silent

@@ -31,9 +31,9 @@ from millpond.mirror._losses import LossGuard
 from millpond.mirror._roles import begin_empty, check_source, check_source_role, first_error
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._topics import Wanted
-from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import InvalidConfig, MillpondError, OperationTimeout
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.copied_batches import parts_of
+from millpond.wire.records.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
 

@@ -12,8 +12,8 @@ from typing import Final, NoReturn
 
 from millpond._core.mirror.head import Loss, SourceMetadata, has_forked
 from millpond._transport.admin.metadata import BEHIND_SECONDS, newest
-from millpond._transport.channel import NOTHING
-from millpond._transport.connection import Connection
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.connection import Connection
 from millpond.mirror._staging import Staging
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 

@@ -22,7 +22,7 @@ from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._beginnings import BEGINNINGS, restore_beginnings
 from millpond.backup._concurrency import run_bounded
 from millpond.backup._installing import replay_requests, schedule_again
@@ -37,7 +37,7 @@ from millpond.mirror._status import status, time_of
 from millpond.wire.as_dict import AsDict
 from millpond.wire.durations import Duration
 from millpond.wire.errors import CorruptBatch, InvalidConfig, InvalidRequest, MillpondError, OffsetOutOfRange
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import seconds
 
 DRAIN_SECONDS: Final = 60.0

@@ -12,7 +12,7 @@ from typing import Final
 from millpond._core.mirror.rights import Changes, Grant, changes_for, grants_in, protected_keys
 from millpond._transport.backup import restoring, standby
 from millpond._transport.backup.calls import read_metadata
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.mirror._roles import EXPOSED, check_source, is_exposed
 from millpond.mirror._staging import Staging, now_ms
 from millpond.wire.errors import InvalidRequest

@@ -16,7 +16,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import standby
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.client import Client
 from millpond.mirror._losses import LOST_DATA
 from millpond.mirror._staging import Staging

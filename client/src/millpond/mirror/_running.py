@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from millpond._core.retry import Backoff
+from millpond._core.backoff import Backoff
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.backup._copying import Progress, Silent

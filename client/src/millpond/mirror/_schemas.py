@@ -10,7 +10,7 @@ from millpond._core.mirror.head import Head, blob_name, encode_json
 from millpond.backup.schemas import Stored, read_schemas, register_stored
 from millpond.client import Client
 from millpond.wire.errors import InvalidSchema, SchemaProtected, UnknownSchema
-from millpond.wire.schemas import SCHEMAS_TOPIC
+from millpond.wire.schemas.framing import SCHEMAS_TOPIC
 
 
 async def follow_schemas(client: Client, head: Head, requests: Mapping[str, Any]) -> list[str]:

@@ -19,14 +19,14 @@ from millpond._core.mirror import copies
 from millpond._core.mirror.head import Head, blob_name, check_format, encode_json, head_of, values_of
 from millpond._transport.backup import restoring, standby
 from millpond._transport.backup.standby import Summary
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._concurrency import run_bounded
-from millpond.wire.batch import encode_batch, seal
-from millpond.wire.compression import Codec
-from millpond.wire.copied_batches import REQUEST_BATCHES_MAX
 from millpond.wire.errors import BrokerNotReady, CorruptBatch
-from millpond.wire.header import HEADER_BYTES
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch, seal
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.copied_batches import REQUEST_BATCHES_MAX
+from millpond.wire.records.header import HEADER_BYTES
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, RECORDS_PARTITION, STANDBY_TOPIC, STATES_PARTITION
 
 RECORD_BYTES: Final = 4 << 20

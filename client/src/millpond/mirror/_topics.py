@@ -16,14 +16,14 @@ from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring
 from millpond._transport.backup.calls import Stored, read_metadata
 from millpond._transport.backup.restoring import Bounds
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.backup._installing import config_for, create_topic, replication_for
 from millpond.mirror._staging import Staging, now_ms
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, UnknownTopic
 from millpond.wire.names import is_reserved_name
 from millpond.wire.origins import request_for_copy
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 OWN_SETTINGS: Final = ("flush", "catch_up_rate")
 """The settings that a standby's topic does not follow: the first is fixed, and each cluster moves its own

@@ -10,7 +10,7 @@ itself, under the producer's lock, so records are not handed between threads one
 
 from typing import TYPE_CHECKING, Any
 
-from millpond._lazy import at_first_use
+from millpond._platform.lazy import at_first_use
 
 if TYPE_CHECKING:
     from millpond.sync.admin import Admin

@@ -13,12 +13,12 @@ from millpond import consumer as asyncio_consumer
 from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
-from millpond._core.keys.entries import check_lazy_options
 from millpond._core.option_names import with_checked_options
-from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
+from millpond._core.tables.keys.entries import check_lazy_options
 from millpond._runtime.loop_thread import LoopThread
 from millpond._runtime.signatures import shows_options_of
-from millpond._transport.tls import FilePath
+from millpond._serde.serdes import Deserializer, Key, MaybeNone, Serializer, Value
+from millpond._transport.connection.tls import FilePath
 from millpond.consumer import ConsumerOptions
 from millpond.group_consumer import GroupConsumer
 from millpond.producer import ProducerOptions

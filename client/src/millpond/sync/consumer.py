@@ -20,7 +20,7 @@ from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
 from millpond.wire.durations import Duration
 from millpond.wire.errors import DeserializationError, InvalidRequest
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -12,16 +12,16 @@ from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 from millpond import lazy_table as asyncio_table
-from millpond._core.keys.entries import Entry, Write, checked_version
-from millpond._core.keys.router import LostRound
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
+from millpond._core.tables.keys.entries import Entry, Write, checked_version
+from millpond._core.tables.keys.router import LostRound
 from millpond._runtime.loop_thread import LoopThread
-from millpond._transport.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
-from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS
+from millpond._transport.connection.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS
+from millpond._transport.tables.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
 from millpond.sync.closing import Closing
-from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.durations import Duration
 from millpond.wire.errors import ClientClosed, Outcome, VersionConflict
+from millpond.wire.records.batch import BODY_BYTES_MAX
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -18,10 +18,13 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from millpond import producer as asyncio_producer
+from millpond._api.processing import Handler, blocking, process_records, run_here
+from millpond._api.requests import reply_reader
 from millpond._core.producer.accumulator import NoRoomError, Receipt, Record, RoomWaiter
 from millpond._core.producer.batch import RECORD_FIELDS, Ack, PendingBatch
-from millpond._core.serdes import Deserializer, Value
 from millpond._runtime.loop_thread import LoopThread
+from millpond._serde.serdes import Deserializer, Value
+from millpond._transport.connection.socket_pool import WAIT_SECONDS
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.fast_path import FastSend, fast_send
@@ -29,9 +32,6 @@ from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import header_column_of
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
-from millpond._transport.socket_pool import WAIT_SECONDS
-from millpond.processing import Handler, blocking, process_records, run_here
-from millpond.requests import reply_reader
 from millpond.schedules import Scheduled
 from millpond.sync.closing import Closing
 from millpond.sync.consumer import Consumer

@@ -22,7 +22,7 @@ from typing import Any, Final
 from msgspec import inspect as types
 from msgspec.structs import replace
 
-from millpond._core.models import is_pydantic
+from millpond._serde.models import is_pydantic
 from millpond.tasks._rules.schemas import ANY, DEFINITIONS, Schema
 
 _NULL: Final = Schema(("null",))

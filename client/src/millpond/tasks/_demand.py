@@ -16,7 +16,7 @@ from millpond.tasks._rules.releases import declarations
 from millpond.tasks.backends.names import lane_in, prefix_of
 from millpond.wire.demand import uncounted
 from millpond.wire.errors import Forbidden, InvalidConfig, UnknownTopic
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 if TYPE_CHECKING:
     from millpond.admin.demand import QueueDemand

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack
 
 from msgspec import Raw, json
 
-from millpond._core.scans import Cursor, Scan
+from millpond._core.admin.scans import Cursor, Scan
 from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._jobs.status import FINAL, JobInfo, State
 from millpond.tasks._demand import AppDemand, demand_of_app

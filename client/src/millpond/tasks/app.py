@@ -23,7 +23,7 @@ from weakref import WeakSet
 from millpond._jobs.call import TaskInfo, checked_ms
 from millpond._jobs.sizes import VALUE_BYTES_MAX, checked_value_bytes_max
 from millpond._jobs.status import JobInfo, State
-from millpond._system import at_fork
+from millpond._platform.system import at_fork
 from millpond.tasks import session as sessions
 from millpond.tasks._advice import check_options, missing_attribute
 from millpond.tasks._bulk import BulkTask

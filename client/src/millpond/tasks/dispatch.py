@@ -28,12 +28,12 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from millpond._background import Tasks
 from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
 from millpond._jobs.backend_types import Put
 from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.status import FAILED_MS, Progress, Status, first_wait
+from millpond._platform.background import Tasks
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
 from millpond._runtime.crossing import Crossing

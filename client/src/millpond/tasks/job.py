@@ -32,7 +32,7 @@ from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout
 
 if TYPE_CHECKING:
-    from millpond._transport.fast_keys import FastRead
+    from millpond._transport.tables.fast_keys import FastRead
     from millpond.tasks.app import App
 
 R = TypeVar("R")

@@ -22,8 +22,8 @@ from functools import partial
 from operator import call
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from millpond._background import Tasks
 from millpond._core.worker.messages import reason_of
+from millpond._platform.background import Tasks
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.leftovers import keep_rejected
 from millpond.tasks.deferral import has_chosen_id

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
-from millpond._core.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn, spans_of
+from millpond._core.admin.scans import Cursor, Scan, cursor_of, foreign_cursor, in_turn, spans_of
 from millpond._jobs.backend_types import Found
 from millpond._jobs.call import TaskCall, queue_of
 from millpond._jobs.ids import STATE_PARTITIONS
@@ -42,7 +42,7 @@ from millpond.tasks._rules.port import Port
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
-from millpond.wire.record import Record
+from millpond.wire.records.record import Record
 
 if TYPE_CHECKING:
     from millpond.admin.queue_contents import QueueMessage

@@ -28,8 +28,8 @@ from millpond.wire.timestamps import seconds
 if TYPE_CHECKING:
     from asyncio import Future
 
-    from millpond._background import Tasks
     from millpond._jobs.call import TaskCall
+    from millpond._platform.background import Tasks
     from millpond.tasks._rules.jobs import Enqueued
     from millpond.tasks.app import App
     from millpond.tasks.backends._fast_path import FastPath

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from msgspec import Raw, json
 
-from millpond._core.strings import is_string_like
-from millpond._core.typed_json import Json, TaskJson, decode_strictly
 from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
+from millpond._serde.strings import is_string_like
+from millpond._serde.typed_json import Json, TaskJson, decode_strictly
 from millpond.tasks._advice import advice_on_arguments
 from millpond.tasks._declared_types import schema_of
 from millpond.tasks._values.classes import ClassMissing, Unstorable, reject

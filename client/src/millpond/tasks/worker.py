@@ -33,11 +33,11 @@ from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
-from millpond._background import Tasks, end
 from millpond._jobs.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
+from millpond._platform.background import Tasks, end
+from millpond._platform.system import usable_cores
 from millpond._runner import running as runner
 from millpond._runner.termination import has_signal, on_sigterm
-from millpond._system import usable_cores
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer
 from millpond.tasks._steps.timers import check_loop

@@ -13,13 +13,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from millpond import _system
 from millpond._local.broker_config import check_broker_count, write_configs
 from millpond._local.encryption import ca_certificate_path, set_up_tls
 from millpond._local.process import BrokerProcess
 from millpond._local.start import START_SECONDS_MAX, start_all, start_on_free_ports
 from millpond._local.up.cluster_file import BROKERS_MAX
 from millpond._local.wait import Steps, Wait, run_async, run_blocking
+from millpond._platform import system
 from millpond.wire.credentials import is_principal_name
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
@@ -80,8 +80,8 @@ class LocalCluster:
         secure: bool = False,
         config: Mapping[str, Any] | None = None,
     ) -> None:
-        if not _system.IS_POSIX:
-            raise InvalidRequest(reason=_system.NEEDS_POSIX.format("a local cluster"))
+        if not system.IS_POSIX:
+            raise InvalidRequest(reason=system.NEEDS_POSIX.format("a local cluster"))
         if brokers < 1:
             raise InvalidConfig(key="brokers", reason=f"must be at least 1, not {brokers}")
         if brokers > BROKERS_MAX:
@@ -416,7 +416,7 @@ class LocalCluster:
         own_seconds = int(self._config["limits.stop_timeout_ms"]) / 1000
         status = yield from broker.stop(STOP_SECONDS_MAX + own_seconds)
         # SIGKILL is not a failure of the broker: the test may have killed it without using `kill`.
-        if status and status != -_system.KILL:
+        if status and status != -system.KILL:
             tail = broker.log()[-2_000:]
             raise InternalError(reason=f"{broker} exited with status {status}; the end of its log:\n{tail}")
 

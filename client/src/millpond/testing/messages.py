@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeVar
 
 from millpond._core.worker.messages import LocalHolder, Message
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -1,7 +1,7 @@
 """The gRPC metadata by which a call names the cluster that it is meant for, and by which a broker of another
 cluster refuses the call (rule N1).
 
-The SDK's `_transport/channel.py` sends the ids, and the broker's `rpc/interceptor.py` checks them.
+The SDK's `_transport/connection/channel.py` sends the ids, and the broker's `rpc/interceptor.py` checks them.
 """
 
 from typing import Final

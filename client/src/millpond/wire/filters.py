@@ -18,7 +18,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 
 CHARACTERS_MAX: Final = 2000
 CONDITIONS_MAX: Final = 32

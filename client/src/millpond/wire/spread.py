@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 class Handover(NamedTuple):

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import millpond
 import millpond.cli
 import millpond.sync
-from millpond import _system
+from millpond._platform import system
 from millpond._tracing.span_file import SpanFile
 
 VALUES = [b"a", b"line\r\n\x1a", b"x" * 300_000]
@@ -155,14 +155,14 @@ def lock_twice(_topic):
     path = Path("file")
     path.write_text("text")
     with path.open("rb") as first, path.open("rb") as second:
-        _system.lock(first.fileno())
+        system.lock(first.fileno())
         try:
-            _system.lock(second.fileno(), is_shared=True)
+            system.lock(second.fileno(), is_shared=True)
         except BlockingIOError:
             print("locked")
         print(path.read_text())
         first.close()
-        _system.lock(second.fileno(), waits=True)
+        system.lock(second.fileno(), waits=True)
         print("free")
 
 

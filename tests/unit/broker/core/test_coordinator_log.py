@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.batch import decode_batch, encode_batch, parse_batch
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.records.batch import decode_batch, encode_batch, parse_batch
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
 
 

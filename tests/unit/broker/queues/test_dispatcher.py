@@ -12,7 +12,7 @@ import pytest
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, CorruptBatch, NotLeader
 from millpond.wire.ranges import Range
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.queues import available_records
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.leases import Settlement, Verdict

@@ -17,7 +17,7 @@ import pytest
 
 from millpond.admin.queues import new_webhook_secret
 from millpond.wire.ranges import Range
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings

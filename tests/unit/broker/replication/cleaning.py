@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from millpond.wire.batch import decode_batch, encode_batch
+from millpond.wire.records.batch import decode_batch, encode_batch
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.cleaner import PassResult
 from tests.support.fakes.brokers import Brokers, Node

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from millpond.wire.batch import Producer
+from millpond.wire.records.batch import Producer
 from millpond_broker.core.metadata.commands import CreateTopic
 from millpond_broker.replication.append_coalescer import AppendCoalescer
 from tests.support.builders.storage import batch

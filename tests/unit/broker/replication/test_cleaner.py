@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import decode_batch, encode_batch
 from millpond.wire.errors import BrokerNotReady, CorruptBatch, InvalidRecord, InvalidRequest
 from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.records.batch import decode_batch, encode_batch
 from millpond_broker.core.metadata.commands import Election, ElectionKind, ElectLeaders
 from millpond_broker.core.metadata.stored_levels import TOPIC_SETTINGS_LEVEL
 from millpond_broker.core.replication.follower_progress import Followers

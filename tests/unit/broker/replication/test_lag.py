@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.batch import encode_batch
 from millpond.wire.errors import NotLeader
+from millpond.wire.records.batch import encode_batch
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication import deletion

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from millpond.wire.batch import encode_batch
+from millpond.wire.records.batch import encode_batch
 from millpond_broker.replication.latest_batches import BYTES_MAX, LatestBatches
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import CompactionOptions, LogOptions

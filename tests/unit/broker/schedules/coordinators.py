@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable
 from contextlib import asynccontextmanager
 
-from millpond.wire.batch import Producer, decode_batch, parse_batch
 from millpond.wire.errors import (
     CoordinatorLoading,
     InvalidRecord,
     MillpondError,
     NotLeader,
 )
+from millpond.wire.records.batch import Producer, decode_batch, parse_batch
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import InternalTopic
 from millpond_broker.core.metadata.commands import (

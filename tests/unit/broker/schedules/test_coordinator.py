@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from millpond._core.schedule_times import when_of
-from millpond.wire.batch import Producer
 from millpond.wire.companions import DUE, EXPIRES
 from millpond.wire.errors import (
     InvalidRecord,
@@ -20,6 +19,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.partitioner import partition_for
+from millpond.wire.records.batch import Producer
 from millpond_broker.coordinators import topic as topics
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import (

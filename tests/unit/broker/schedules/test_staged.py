@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer
 from millpond.wire.errors import ProducerFenced
 from millpond.wire.feature_levels import PREVIOUS_LEVEL
+from millpond.wire.records.batch import Producer
 from millpond_broker.core.metadata.commands import BrokerStart, RaiseFeatureLevel, SetTopicConfig
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.log import Transaction

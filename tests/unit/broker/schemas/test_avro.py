@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from millpond.wire.avro.reading import Reader
-from millpond.wire.avro.resolution import incompatibilities
-from millpond.wire.avro.schema import document_of, parse
 from millpond.wire.errors import InvalidSchema
+from millpond.wire.schemas.avro.reading import Reader
+from millpond.wire.schemas.avro.resolution import incompatibilities
+from millpond.wire.schemas.avro.schema import document_of, parse
 from millpond_broker.schemas.checker import avro
 from millpond_broker.schemas.checker.messages import ResolvedSchema
 from tests.support.avro import Generator, objects_in, record, varint

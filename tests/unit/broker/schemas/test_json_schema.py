@@ -9,7 +9,7 @@ import pytest
 pytest.importorskip("jsonschema_rs", reason="the extra `schemas` is not installed")
 
 from millpond.wire.errors import InvalidSchema
-from millpond.wire.json_schema import DRAFT_7, DRAFT_2020
+from millpond.wire.schemas.json_schema import DRAFT_7, DRAFT_2020
 from millpond_broker.schemas.checker import json_schema
 from millpond_broker.schemas.checker.messages import ResolvedSchema
 

@@ -12,9 +12,9 @@ import pytest
 pytest.importorskip("jsonschema_rs", reason="the extra `schemas` is not installed")
 
 from millpond.v1 import errors_pb2, queues_pb2, schemas_pb2
-from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidSchema
-from millpond.wire.schemas import framed
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.schemas.framing import framed
 from millpond_broker.json_lines import from_line, to_line
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import (

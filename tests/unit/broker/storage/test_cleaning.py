@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import encode_batch
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.storage import compaction
 from millpond_broker.storage import cleaning_planner

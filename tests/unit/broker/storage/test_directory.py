@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.errors import DirectoryInUse, MillpondError, NotADataDirectory, UnsupportedFormat
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.directory import LAYOUT, DataDirectory, partition_of, remove_log
 from millpond_broker.storage.document import write_document
 from millpond_broker.storage.files import Files, OsFiles

@@ -13,8 +13,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer, decode_batch
 from millpond.wire.errors import CorruptBatch, NotADataDirectory
+from millpond.wire.records.batch import Producer, decode_batch
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from millpond.wire.batch import Producer
 from millpond.wire.errors import Outcome, StorageFailed, StorageFull
+from millpond.wire.records.batch import Producer
 from millpond_broker.storage.log import Log, LogOptions
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.support.builders.storage import (

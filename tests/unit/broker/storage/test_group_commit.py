@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import StorageFailed
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.files import FileSystem, OsFiles
 from millpond_broker.storage.group_commit import FILES_SYNCED_ONE_BY_ONE_MAX, GroupCommit
 from millpond_broker.storage.log import Log

@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 import pytest
 
-from millpond.wire.batch import Producer
 from millpond.wire.errors import OutOfOrderSequence
-from millpond.wire.header import KEYED_ID_MIN
+from millpond.wire.records.batch import Producer
+from millpond.wire.records.header import KEYED_ID_MIN
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.core.storage.idempotency_keys import (
     KEY_BYTES,

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from millpond.wire.errors import StorageFailed
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage import journal as journal_module
 from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.document import read_document

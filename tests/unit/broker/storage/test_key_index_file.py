@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.jobs import MARK
-from millpond.wire.record import Headers, TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import Headers, TopicPartition
 from millpond_broker.core.keys import entries
 from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.storage.cleaning import CleanedSegment, clean

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import decode_batch
 from millpond.wire.errors import OffsetOutOfRange
+from millpond.wire.records.batch import decode_batch
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
 from tests.support.builders.storage import (

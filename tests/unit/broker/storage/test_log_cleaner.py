@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from millpond.wire.batch import encode_batch
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.json_lines import from_line, to_line
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.storage import throttled_cleaning

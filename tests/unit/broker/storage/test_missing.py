@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import decode_batch, encode_batch
 from millpond.wire.errors import CorruptBatch, StorageFailed
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import decode_batch, encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage import replacing
 from millpond_broker.storage.directory import remove_log
 from millpond_broker.storage.document import read_document, write_document

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.journal import Journal

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from millpond.wire.batch import Producer, encode_batch
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.core.storage.leader_epochs import ENDED_EPOCHS_KEPT
 from millpond_broker.storage import epoch_file, sync_pool
 from millpond_broker.storage.checkpoint import Checkpoint

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer, seal
 from millpond.wire.errors import CorruptBatch, StorageFailed, UnsupportedFormat
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.batch import Producer, seal
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
 from tests.support.builders.storage import (

@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer
 from millpond.wire.errors import CorruptBatch, StorageFailed, StorageFull, UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES, pack_frame
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.batch import Producer
+from millpond.wire.records.frame import FRAME_BYTES, pack_frame
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.core.replication.messages import Batches, Position
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push, parse_restored

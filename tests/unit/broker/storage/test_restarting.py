@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer
 from millpond.wire.errors import CorruptBatch, StorageFailed, StorageFull
+from millpond.wire.records.batch import Producer
 from millpond_broker.core.replication.messages import Position
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push

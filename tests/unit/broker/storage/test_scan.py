@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from millpond.wire.batch import encode_batch, seal
 from millpond.wire.errors import UnsupportedFormat
-from millpond.wire.frame import FRAME_BYTES
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.batch import encode_batch, seal
+from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.storage.files import File
 from millpond_broker.storage.scan import BadBatch, is_recorded_as_durable, scan
 from tests.sim.disk import SimFiles

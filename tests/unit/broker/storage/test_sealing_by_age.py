@@ -9,8 +9,8 @@ import pytest
 
 from millpond import embedded
 from millpond.embedded import upkeep
-from millpond.wire.batch import encode_batch
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.storage.retention import SEGMENTS_MAX
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import CompactionOptions, LogOptions

@@ -9,9 +9,9 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer, decode_batch, encode_batch
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.records.batch import Producer, decode_batch, encode_batch
+from millpond.wire.records.frame import FRAME_BYTES
 from millpond_broker.core.transactions.log import Transaction, marker
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import CompactionOptions, LogOptions

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.batch import Producer
+from millpond.wire.records.batch import Producer
 from tests.sim.disk import SimFiles
 from tests.support.builders.storage import (
     DIRECTORY,

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from millpond.wire.batch import Producer
 from millpond.wire.errors import CorruptBatch, StorageFailed, StorageFull
+from millpond.wire.records.batch import Producer
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.support.builders.storage import (

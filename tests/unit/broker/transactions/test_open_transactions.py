@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.feature_levels import PREVIOUS_LEVEL
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.core.metadata.commands import FenceBroker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.transactions.log import Transaction

@@ -2,7 +2,7 @@
 
 from aiokafka.record.memory_records import MemoryRecords
 
-from millpond.wire.batch import Batch, Producer, encode_batch, parse_batch
+from millpond.wire.records.batch import Batch, Producer, encode_batch, parse_batch
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from millpond._core.history.operations import FAIL, INFO, INVOKE, OK, Assign, Operation, Poll, Send
+from millpond.cli.history.operations import FAIL, INFO, INVOKE, OK, Assign, Operation, Poll, Send
 from tests.chaos.judge import FRESH, Pause, differences, judge, merged, pauses, summary, write_history
 from tests.chaos.nemesis import Strike
 

@@ -8,8 +8,8 @@ from itertools import count
 
 import pytest
 
-from millpond._core.history.checker import check
-from millpond._core.history.operations import (
+from millpond.cli.history.checker import check
+from millpond.cli.history.operations import (
     FAIL,
     INFO,
     INVOKE,

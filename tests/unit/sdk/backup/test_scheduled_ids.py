@@ -18,6 +18,3 @@ def test_a_message_does_not_take_the_id_that_another_has_from_an_earlier_cluster
     )
     found = waiting([(2, page)], {b"old": b"new"}, {b"old": "t"})
     assert [each.generated_id for each in found[2]] == [f"2-5-{DUE_MS}", "", f"2-6-{DUE_MS}"]
-
-    for_older_brokers = waiting([(2, page)], {b"old": b"new"}, {b"old": "t"}, keeps_generated_ids=False)
-    assert [each.generated_id for each in for_older_brokers[2]] == ["", "", ""]

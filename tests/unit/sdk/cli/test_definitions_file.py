@@ -9,11 +9,11 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond._definitions import units
-from millpond._definitions.exporting import text_of_document
-from millpond._definitions.reading import read
 from millpond.cli import main
 from millpond.cli.commands.apply import FILE_BYTES_MAX
+from millpond.cli.definitions import units
+from millpond.cli.definitions.exporting import text_of_document
+from millpond.cli.definitions.reading import read
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_mistake_is_named_with_its_line(text: str, line: int, says: str) -> No
 
 
 def test_aliases_cannot_make_a_small_file_endless(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("millpond._definitions.nodes.VALUES_MAX", 1000)
+    monkeypatch.setattr("millpond.cli.definitions.nodes.VALUES_MAX", 1000)
     levels = "".join(f"x-{n + 1}: &a{n + 1} {{<<: [*a{n}, *a{n}]}}\n" for n in range(60))
     ((_, reason),) = read(f"x-0: &a0 {{}}\n{levels}topics: *a60", {})[1]
     assert "with its aliases" in reason
@@ -108,7 +108,7 @@ def test_any_text_is_read_as_it_was_written(note: str) -> None:
 def test_a_file_with_too_much_is_refused_before_it_is_built(
     monkeypatch: pytest.MonkeyPatch, text: str, says: str, has_libyaml: bool
 ) -> None:
-    monkeypatch.setattr("millpond._definitions.nodes.VALUES_MAX", 1000)
+    monkeypatch.setattr("millpond.cli.definitions.nodes.VALUES_MAX", 1000)
     monkeypatch.setattr(yaml, "__with_libyaml__", has_libyaml)
     monkeypatch.delattr(yaml, "compose")
     ((_, reason),) = read(text, {})[1]

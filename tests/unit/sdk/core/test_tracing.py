@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond._core.tracing import OPEN_MAX, Span, Tracer
-from millpond.wire.record import NO_HEADERS, Headers, Record
+from millpond.wire.records.record import NO_HEADERS, Headers, Record
 from millpond.wire.trace_context import TraceContext, context_in, with_context
 
 PARENT = TraceContext("a" * 32, "b" * 16)

@@ -19,7 +19,7 @@ import pydantic
 import pytest
 
 from millpond import Json, JsonUnion, Plain, SerdeContext
-from millpond._core.serdes import decode_with, encode_with, table_key_deserializer
+from millpond._serde.serdes import decode_with, encode_with, table_key_deserializer
 from millpond.errors import InvalidRecord
 
 KEY, VALUE = SerdeContext("t", "key"), SerdeContext("t", "value")

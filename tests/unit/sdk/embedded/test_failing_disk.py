@@ -12,8 +12,8 @@ import pytest
 
 from millpond import embedded
 from millpond.errors import CorruptBatch, MillpondError, PartialDelivery, StorageFailed, StorageFull
-from millpond.wire.batch import encode_batch, seal
-from millpond.wire.header import HEADER_BYTES
+from millpond.wire.records.batch import encode_batch, seal
+from millpond.wire.records.header import HEADER_BYTES
 from tests.sim.disk import SimFiles
 from tests.unit.sdk.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
 

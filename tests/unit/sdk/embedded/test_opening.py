@@ -22,9 +22,9 @@ from millpond.errors import (
     StorageFull,
     UnsupportedFormat,
 )
-from millpond.wire.batch import encode_batch, seal
-from millpond.wire.header import HEADER_BYTES
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch, seal
+from millpond.wire.records.header import HEADER_BYTES
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage import directory as layout
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.log import Log, LogOptions

@@ -13,7 +13,7 @@ from millpond.wire.errors import ClusterUnavailable
 
 @pytest.fixture(autouse=True)
 def a_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports._system, "lowest_ephemeral_port", lambda: 30_000)
+    monkeypatch.setattr(ports.system, "lowest_ephemeral_port", lambda: 30_000)
     monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
 
 

@@ -14,7 +14,7 @@ from tests.support.waiting import WAIT_SECONDS
 
 TWO_LOOPS = """
 import asyncio, socket
-from millpond._transport.channel import NOTHING, Link
+from millpond._transport.connection.channel import NOTHING, Link
 from millpond.v1 import metadata_pb2
 
 class Loop(asyncio.SelectorEventLoop):

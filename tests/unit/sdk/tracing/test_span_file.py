@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import os
 
-from millpond import _system
 from millpond._core.tracing import Span
+from millpond._platform import system
 from millpond._tracing.span_file import SpanFile
 
 
@@ -36,13 +36,13 @@ def test_a_single_file_is_emptied(tmp_path):
 
 
 def test_a_child_that_is_forked_during_a_write_does_not_keep_the_file_locked(tmp_path, monkeypatch):
-    lock, copies = _system.lock, []
+    lock, copies = system.lock, []
 
     def lock_and_share(descriptor, **options):
         lock(descriptor, **options)
         copies.append(os.dup(descriptor))  # shares the open file, as a forked child does
 
-    monkeypatch.setattr(_system, "lock", lock_and_share)
+    monkeypatch.setattr(system, "lock", lock_and_share)
     SpanFile(tmp_path / "spans", 1000, 2).write([])
     (copy,) = copies
     try:

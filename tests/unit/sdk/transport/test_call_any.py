@@ -8,7 +8,7 @@ import pytest
 
 from millpond._core.cluster_view import Unreached
 from millpond._transport.admin.topics import ADMIN
-from millpond._transport.connection import METADATA, Connection
+from millpond._transport.connection.connection import METADATA, Connection
 from millpond.wire.errors import (
     BrokerNotReady,
     ClientClosed,

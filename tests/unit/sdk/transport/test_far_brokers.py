@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond._background import Tasks
 from millpond._core.cluster_view import Unreached
+from millpond._platform.background import Tasks
 from millpond._transport.admin.metadata import wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
-from millpond._transport.aliases import Aliases
-from millpond._transport.channel import Link
-from millpond._transport.connection import METADATA, Connection
-from millpond._transport.detours import Detours
-from millpond._transport.retry import Retry
+from millpond._transport.connection.aliases import Aliases
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.connection import METADATA, Connection
+from millpond._transport.connection.detours import Detours
+from millpond._transport.connection.retry import Retry
 from millpond.errors import ClusterUnavailable, OperationTimeout
 from millpond_broker.rpc.server import SILENCE_MS
 from tests.sim.loop import SimLoop, simulated

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
-from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import list_groups
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import BrokerNotReady

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond._transport.aliases import Aliases
-from millpond._transport.watch import Watch
+from millpond._transport.connection.aliases import Aliases
+from millpond._transport.connection.watch import Watch
 
 
 @pytest.mark.parametrize(("late_s", "allowed_s"), [(0.1, 3.0), (1.0, 11.0), (600.0, 23.0)])

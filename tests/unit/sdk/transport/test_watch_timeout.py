@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._transport.watch import IDLE_MS, silence_timeout_s
+from millpond._transport.connection.watch import IDLE_MS, silence_timeout_s
 
 
 @pytest.mark.parametrize(

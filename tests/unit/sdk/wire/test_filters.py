@@ -6,7 +6,7 @@ import pytest
 
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.filters import parse_filter
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 
 HEADERS = Headers([("type", b"old"), ("type", b"order"), ("x id", "ä, b".encode()), ("empty", b"")])
 

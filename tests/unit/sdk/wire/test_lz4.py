@@ -5,8 +5,8 @@ import random
 import pytest
 
 from millpond.errors import CorruptBatch
-from millpond.wire.compression import Codec, compress, decompress
-from millpond.wire.lz4_frames import measure_lz4
+from millpond.wire.records.compression import Codec, compress, decompress
+from millpond.wire.records.lz4_frames import measure_lz4
 from millpond_gateway.kafka.protocol import compression as kafka
 from millpond_gateway.kafka.protocol.batch_limits import BatchTooLarge
 

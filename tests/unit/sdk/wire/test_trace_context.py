@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers
 from millpond.wire.trace_context import TraceContext, context_in, parse, valid_baggage, with_context
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"

@@ -10,11 +10,11 @@ from millpond._jobs.call import TaskInfo, key_of
 from millpond._jobs.output.lines import Note, decode_line, first_cursor
 from millpond._jobs.output.stored import decode_output
 from millpond.tasks._rules.schemas import Declaration, check_types
-from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import ERRORS, InvalidArguments, MillpondError
 from millpond.wire.fair import FAIR
 from millpond.wire.partitioner import KEY_HASHES
+from millpond.wire.records.batch import Producer, decode_batch, encode_batch, parse_batch
 
 VECTORS = json.loads((Path(__file__).parents[4] / "client/go/testdata/vectors.json").read_text("utf-8"))
 

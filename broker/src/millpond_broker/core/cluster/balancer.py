@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.spread import Spread, with_leader
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.cluster.room import Room

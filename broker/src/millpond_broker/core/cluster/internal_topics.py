@@ -12,10 +12,10 @@ from __future__ import annotations
 from itertools import chain, count
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.records.batch import BODY_BYTES_MAX
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
-from millpond.wire.schemas import SCHEMAS_TOPIC
+from millpond.wire.schemas.framing import SCHEMAS_TOPIC
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.cluster.admin_requests import REPLICAS_DEFAULT_MAX, new_topic, spread_replicas
 from millpond_broker.core.metadata.commands import CreateTopic, Pairs, ReassignPartitions, SetTopicConfig

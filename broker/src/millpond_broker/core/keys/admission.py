@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Batch
 from millpond.wire.errors import InvalidRecord, TooManyKeys
 from millpond.wire.jobs import MARK, owned_job_error
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.positions import positions_text
-from millpond.wire.record import TopicPartition
-from millpond.wire.slices import Slices
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.record import TopicPartition
+from millpond.wire.records.slices import Slices
 from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.metadata.topic_config import TopicConfig
 

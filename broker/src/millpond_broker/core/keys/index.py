@@ -15,13 +15,13 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Final
 
-from millpond.wire.batch import Batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.job_index import JobIndex
 from millpond.wire.jobs import MARK
-from millpond.wire.slices import Slices, few_keys_with_headers
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.header import Attributes, BatchHeader
+from millpond.wire.records.slices import Slices, few_keys_with_headers
 from millpond_broker.core.keys.entries import DELETED, DIGEST_BYTES, NEVER, KeyEntries
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, is_commit_marker
 

@@ -11,15 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, BODY_BYTES_MAX, Batch, DecodedBatch, Producer, encode_batch
-from millpond.wire.compacted import rewritten
 from millpond.wire.companions import EXPIRES
-from millpond.wire.compression import Codec
 from millpond.wire.errors import MillpondError, RecordTooLarge
-from millpond.wire.header import BatchHeader
 from millpond.wire.jobs import OWNED_VERSION, owned_job_error
 from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.batch import ANONYMOUS, BODY_BYTES_MAX, Batch, DecodedBatch, Producer, encode_batch
+from millpond.wire.records.compacted import rewritten
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import BatchHeader
+from millpond.wire.records.record import NO_HEADERS, Headers
 from millpond_broker.core.keys.entries import NEVER
 from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
 from millpond_broker.core.storage.producer_state import BATCHES_REMEMBERED, Producers

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from millpond.wire.batch import Batch, Producer, encode_batch
-from millpond.wire.record import Headers, Record
+from millpond.wire.records.batch import Batch, Producer, encode_batch
+from millpond.wire.records.record import Headers, Record
 from millpond_broker.core.queues.progress import LetterProducer, Redelivery
 
 REASON_CHARACTERS_MAX: Final = 1000

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from millpond.wire.batch import Batch, decode_batch
-from millpond.wire.compacted import keys_of
 from millpond.wire.errors import InvalidRequest
-from millpond.wire.header import Attributes
-from millpond.wire.record import Record
+from millpond.wire.records.batch import Batch, decode_batch
+from millpond.wire.records.compacted import keys_of
+from millpond.wire.records.header import Attributes
+from millpond.wire.records.record import Record
 from millpond_broker.core.queues.lease_table import LeaseTable
 
 HASH_BYTES: Final = 4

@@ -19,8 +19,8 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.ranges import Range
+from millpond.wire.records.header import KEYED_ID_MIN
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import LetterProducer, Progress, Redelivery
 

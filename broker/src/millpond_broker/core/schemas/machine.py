@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import InvalidRequest, InvalidSchema, MillpondError, SchemaProtected, UnknownSchema
-from millpond.wire.schemas import ID_MAX, KINDS, LEVELS, MODES
+from millpond.wire.schemas.framing import ID_MAX, KINDS, LEVELS, MODES
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.leadership import Leadership
 from millpond_broker.core.schemas import events as e

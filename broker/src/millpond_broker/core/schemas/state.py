@@ -11,10 +11,10 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidSchema, UnknownSchema
-from millpond.wire.schemas import reference_key
+from millpond.wire.schemas.framing import reference_key
 from millpond_broker.core.coordination import Event
 from millpond_broker.core.schemas import events as e
-from millpond_broker.core.schemas.spelling import common_spelling
+from millpond_broker.core.schemas.canonical_form import common_spelling
 
 USED_MAX: Final = 200
 """The maximum number of schemas that one schema may reference, directly or indirectly."""

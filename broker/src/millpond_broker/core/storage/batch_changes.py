@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import BODY_SIZE, Batch, declared_body_bytes, seal, unpacked_body
-from millpond.wire.compression import Codec, codec_named, compress
 from millpond.wire.errors import InvalidRecord
-from millpond.wire.header import CODEC_MASK, HEADER_BYTES, LENGTH_END, Attributes
+from millpond.wire.records.batch import BODY_SIZE, Batch, declared_body_bytes, seal, unpacked_body
+from millpond.wire.records.compression import Codec, codec_named, compress
+from millpond.wire.records.header import CODEC_MASK, HEADER_BYTES, LENGTH_END, Attributes
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
 _KEYS: Final = Attributes.KEYS | Attributes.NULL_KEYS

@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from millpond.wire.batch import BODY_BYTES_MAX, Batch, declared_body_bytes, parse_batch
 from millpond.wire.errors import InvalidRecord, RecordTooLarge
-from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
+from millpond.wire.records.batch import BODY_BYTES_MAX, Batch, declared_body_bytes, parse_batch
+from millpond.wire.records.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 
 _BROKER_BITS: Final = (
     Attributes.CONTROL | Attributes.DELETE_HORIZON | Attributes.LOG_APPEND_TIME | Attributes.OFFSET_DELTAS

@@ -22,12 +22,12 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeVar
 
-from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, seal
-from millpond.wire.compacted import delete_at_ms, is_lost, keys_of, marked_as_lost, rewritten
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.header import HEADER_BYTES, KEYED_ID_MIN, RECORDS_MAX, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, seal
+from millpond.wire.records.compacted import delete_at_ms, is_lost, keys_of, marked_as_lost, rewritten
+from millpond.wire.records.header import HEADER_BYTES, KEYED_ID_MIN, RECORDS_MAX, Attributes, BatchHeader
+from millpond.wire.records.record import NO_HEADERS
 from millpond_broker.core.storage.key_map import KeyMap
 
 T = TypeVar("T")

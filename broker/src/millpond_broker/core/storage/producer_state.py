@@ -15,10 +15,10 @@ from copy import copy
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.compacted import is_lost
 from millpond.wire.errors import OutOfOrderSequence, ProducerFenced
-from millpond.wire.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.records.compacted import is_lost
+from millpond.wire.records.header import KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 from millpond_broker.core.storage.idempotency_keys import IdempotencyKeys, KeyedBatch
 from millpond_broker.core.transactions.log import EPOCHS_OF_ID, LogTransactions, Transaction, predecessor_id
 

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Batch
-from millpond.wire.compacted import marked_as_lost
-from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.compacted import marked_as_lost
+from millpond.wire.records.frame import FRAME_BYTES
 from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records, part_of
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 

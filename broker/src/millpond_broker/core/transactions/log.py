@@ -14,11 +14,11 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.batch import Batch, DecodedBatch, seal
-from millpond.wire.compacted import is_lost, rewritten
-from millpond.wire.compression import Codec
-from millpond.wire.header import HEADER_BYTES, KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.records.batch import Batch, DecodedBatch, seal
+from millpond.wire.records.compacted import is_lost, rewritten
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import HEADER_BYTES, KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 
 MARKERS_MAX: Final = 4000
 """How many marker offsets are remembered, for counting the records that a reader has left. Beyond this, every

@@ -1,4 +1,4 @@
-"""Avro: validates and compares schemas, and checks values, with `millpond.wire.avro`."""
+"""Avro: validates and compares schemas, and checks values, with `millpond.wire.schemas.avro`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from reprlib import repr as brief
 from typing import Any, Final
 from uuid import UUID
 
-from millpond.wire.avro.mismatch import Mismatch
-from millpond.wire.avro.reading import Reader
-from millpond.wire.avro.resolution import incompatibilities
-from millpond.wire.avro.schema import NO_DEFAULT, Parsed, Type, parse
-from millpond.wire.avro.writing import encode_default
 from millpond.wire.errors import InvalidSchema
+from millpond.wire.schemas.avro.mismatch import Mismatch
+from millpond.wire.schemas.avro.reading import Reader
+from millpond.wire.schemas.avro.resolution import incompatibilities
+from millpond.wire.schemas.avro.schema import NO_DEFAULT, Parsed, Type, parse
+from millpond.wire.schemas.avro.writing import encode_default
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, parse_json
 from millpond_broker.schemas.checker.values import Checker

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 import jsonschema_rs
 
 from millpond.wire.errors import InvalidSchema
-from millpond.wire.json_schema import PATTERNS, Documents, reason_of, registry, validator, with_drafts
-from millpond.wire.schemas import BASE_URI
+from millpond.wire.schemas.framing import BASE_URI
+from millpond.wire.schemas.json_schema import PATTERNS, Documents, reason_of, registry, validator, with_drafts
 from millpond_broker.schemas.checker.json_structure import Structure
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, parse_json

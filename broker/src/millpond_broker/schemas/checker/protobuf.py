@@ -21,8 +21,8 @@ from google.protobuf.message import DecodeError
 from grpc_tools import protoc
 
 from millpond.wire.errors import InvalidSchema
-from millpond.wire.protobuf import MessageClasses, own_file_name
-from millpond.wire.schemas import position_in
+from millpond.wire.schemas.framing import position_in
+from millpond.wire.schemas.protobuf import MessageClasses, own_file_name
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.proto_changes import reasons
 from millpond_broker.schemas.checker.proto_text import format_proto_file

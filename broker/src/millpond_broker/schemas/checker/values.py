@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.errors import InvalidSchema, MillpondError
-from millpond.wire.schemas import Framed, unframed
+from millpond.wire.records.batch import decode_batch, parse_batch
+from millpond.wire.schemas.framing import Framed, unframed
 from millpond_broker.schemas.checker.messages import LoadSchema, ValidateBatch, Verdict
 
 Checker = Callable[[bytes, int], str]

@@ -33,7 +33,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.checkpoint import CleanClose
 from millpond_broker.storage.cleaning_planner import CleaningPlanner
 from millpond_broker.storage.files import (

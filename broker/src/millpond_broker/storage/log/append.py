@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from millpond.wire.batch import Batch
 from millpond.wire.errors import (
     Outcome,
     RecordTooLarge,
@@ -20,8 +19,9 @@ from millpond.wire.errors import (
     StorageFull,
     UnsupportedFormat,
 )
-from millpond.wire.frame import pack_frame
-from millpond.wire.header import CRC_START, FRONT_LAYOUT, BatchHeader, new_header
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.frame import pack_frame
+from millpond.wire.records.header import CRC_START, FRONT_LAYOUT, BatchHeader, new_header
 from millpond_broker.storage.files import (
     BUFFERS_PER_WRITE_MAX,
     DISK_FULL,

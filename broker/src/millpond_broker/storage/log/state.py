@@ -15,7 +15,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond_broker.core.replication.messages import Position
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.storage.checkpoint import CheckpointFile

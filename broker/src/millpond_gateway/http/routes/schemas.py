@@ -30,9 +30,9 @@ from millpond.errors import (
     UnknownSchema,
 )
 from millpond_gateway.http.bodies import Body, BodyBudget
-from millpond_gateway.http.callers import Callers, add_challenges
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateway import Gateways
+from millpond_gateway.http.origin_checks import Callers, add_challenges
 from millpond_gateway.http.requests import parameters_of, parse_json
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from itertools import takewhile
 
 from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 def usable(

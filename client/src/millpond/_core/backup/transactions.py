@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from millpond.wire.header import Attributes, BatchHeader
+from millpond.wire.records.header import Attributes, BatchHeader
 
 Transaction = tuple[int, int]
 """Producer id and epoch."""

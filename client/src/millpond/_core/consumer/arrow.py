@@ -13,7 +13,7 @@ from functools import cache
 from itertools import accumulate
 from typing import Any, NamedTuple
 
-from millpond.wire.columns import Blobs, PackedColumns
+from millpond.wire.records.columns import Blobs, PackedColumns
 
 
 class ArrowSource(NamedTuple):

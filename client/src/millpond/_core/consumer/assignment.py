@@ -22,7 +22,7 @@ from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.member import CommitCallback, Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
 from millpond.wire.errors import CommitFenced
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 
 
 class InHand(enum.Enum):

@@ -12,9 +12,9 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from millpond._core.retry import grown_timeout_s
+from millpond._core.backoff import grown_timeout_s
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 PING_AFTER_SECONDS: Final = 3.0
 """A ping is sent on a stream after this time without a message."""

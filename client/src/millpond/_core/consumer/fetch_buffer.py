@@ -11,8 +11,8 @@ from collections import deque
 from typing import NamedTuple
 
 from millpond._core.consumer.cursor import Cursor
-from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.records.batch import Batch
 
 
 class FetchedBatch:

@@ -24,6 +24,7 @@ from typing import Final, Literal
 
 from crc32c import crc32c
 
+from millpond._core.backoff import Backoff
 from millpond._core.cluster_view import BATCH_BYTES_MAX_DEFAULT, ClusterView
 from millpond._core.consumer.cursor import (
     PING_AFTER_SECONDS,
@@ -44,9 +45,6 @@ from millpond._core.consumer.fetch_buffer import (
 )
 from millpond._core.consumer.nearest import AGAIN_SECONDS, nearest
 from millpond._core.consumer.whole import lacks_records, may_hide_transaction
-from millpond._core.retry import Backoff
-from millpond.wire.batch import Batch
-from millpond.wire.compacted import is_lost
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -57,8 +55,17 @@ from millpond.wire.errors import (
     Unauthenticated,
     UnsupportedFormat,
 )
-from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.compacted import is_lost
+from millpond.wire.records.header import (
+    CRC_START,
+    HEADER_BYTES,
+    LENGTH_END,
+    BatchHeader,
+    check_header,
+    parse_header,
+)
+from millpond.wire.records.record import TopicPartition
 
 OnGap = Literal["warn", "raise"] | None
 """Whether deleted records are skipped or raise an error. None skips only what an operator has deleted."""

@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from millpond._core.backoff import Backoff
 from millpond._core.consumer.commits import Commits, together
-from millpond._core.retry import Backoff
 from millpond.wire.errors import CommitFenced, MillpondError, OperationTimeout, UnknownMember
 
 HEARTBEAT_SECONDS: Final = 3.0

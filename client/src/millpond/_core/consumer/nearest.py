@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from millpond._core.cluster_view import ClusterView
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 AGAIN_SECONDS: Final = 30.0
 """How long to read from the leader after a follower did not serve a partition."""

@@ -13,7 +13,7 @@ from millpond._core.mistaken_times import checked_offset
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_consumer_group_name
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import check_number, milliseconds
 
 ASSIGNORS: Final = ("balanced", "range", "round-robin")

@@ -33,10 +33,10 @@ from millpond._core.consumer.record_batch import (
     deserialize_record,
     stamped_in,
 )
-from millpond._core.serdes import is_stateless
-from millpond.wire.batch import declared_body_bytes
+from millpond._serde.serdes import is_stateless
 from millpond.wire.errors import DeserializationError, MillpondError
-from millpond.wire.record import BadRecord, Record
+from millpond.wire.records.batch import declared_body_bytes
+from millpond.wire.records.record import BadRecord, Record
 
 K = TypeVar("K")
 V = TypeVar("V")

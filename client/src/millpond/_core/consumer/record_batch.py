@@ -15,12 +15,19 @@ from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from millpond._core.consumer.arrow import ArrowSource, stream_capsule, struct_array
 from millpond._core.consumer.fetch_buffer import FetchedBatch
-from millpond._core.serdes import Decode, Deserializer, SerdeContext, decode_column, decode_with, is_stateless
-from millpond.wire.batch import Batch, decode_batch, offsets_of, timestamps_of, unpacked_body
-from millpond.wire.columns import decode_columns, encode_columns, packed_columns
+from millpond._serde.serdes import (
+    Decode,
+    Deserializer,
+    SerdeContext,
+    decode_column,
+    decode_with,
+    is_stateless,
+)
 from millpond.wire.errors import CorruptBatch, DeserializationError, MillpondError, UnsupportedFormat
-from millpond.wire.header import Attributes
-from millpond.wire.record import (
+from millpond.wire.records.batch import Batch, decode_batch, offsets_of, timestamps_of, unpacked_body
+from millpond.wire.records.columns import decode_columns, encode_columns, packed_columns
+from millpond.wire.records.header import Attributes
+from millpond.wire.records.record import (
     NO_HEADERS,
     BadRecord,
     Headers,

@@ -19,7 +19,7 @@ from millpond._core.queue_topics import with_priorities
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import InvalidConfig, UnknownPartition, UnknownTopic
 from millpond.wire.names import is_reserved_name
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 Offsets = Mapping[TopicPartition, int]
 """An offset for each partition, as `list_offsets` returns them."""

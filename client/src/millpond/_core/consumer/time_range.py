@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import Final
 
 from millpond._core.consumer.subscription import Offsets, Start, Stop
-from millpond.wire.batch import TIMESTAMP_MAX_MS
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import TIMESTAMP_MAX_MS
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 ALL_TIMES: Final = range(-TIMESTAMP_MAX_MS, TIMESTAMP_MAX_MS + 1)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from millpond._core.backup.transactions import LateTransactions, Transaction
-from millpond.wire.header import Attributes, BatchHeader
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.header import Attributes, BatchHeader
+from millpond.wire.records.record import TopicPartition
 
 _KINDS = int(Attributes.TRANSACTIONAL | Attributes.CONTROL)
 _TRANSACTIONAL = int(Attributes.TRANSACTIONAL)

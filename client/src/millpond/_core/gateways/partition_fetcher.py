@@ -13,10 +13,10 @@ from typing import Final
 from millpond._core.consumer.cursor import Cursor, FetchedPart
 from millpond._core.consumer.fetch_buffer import FetchBuffer, Fetched, FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
-from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.header import Attributes, BatchHeader
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.header import Attributes, BatchHeader
+from millpond.wire.records.record import TopicPartition
 
 EMPTY_BATCHES_MAX: Final = 1000
 """The most batches without records that are held back to be handed out with the records behind them. There is

@@ -22,7 +22,7 @@ from millpond._core.backup.snapshot import (
     TopicCopy,
 )
 from millpond._core.mirror.head import Head, Mark, Moment
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 APPLIED: Final = ""
 STAGED: Final = "staged:"

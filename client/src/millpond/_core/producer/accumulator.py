@@ -42,8 +42,8 @@ from millpond.wire.errors import (
     UnknownPartition,
     caused,
 )
-from millpond.wire.header import RECORDS_MAX
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.header import RECORDS_MAX
+from millpond.wire.records.record import NO_HEADERS, Headers
 
 ROW_OVERHEAD_BYTES: Final = 24
 """Bytes of a batch that a record takes besides its content: lengths, null bits and a timestamp."""

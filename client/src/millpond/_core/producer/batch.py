@@ -19,11 +19,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, RecordColumns, decode_batch, pack_batch, parse_batch, seal
-from millpond.wire.compression import Codec
 from millpond.wire.errors import DeliveryTimeout, MillpondError, NotLeader, Outcome, caused
-from millpond.wire.header import HEADER_BYTES, parse_header
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.batch import ANONYMOUS, RecordColumns, decode_batch, pack_batch, parse_batch, seal
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import HEADER_BYTES, parse_header
+from millpond.wire.records.record import NO_HEADERS, Headers
 
 if TYPE_CHECKING:
     from millpond._core.producer.partition_queue import PartitionQueue

@@ -11,7 +11,7 @@ from copy import deepcopy
 from typing import Any, TypeVar
 
 from millpond._core.scopes import Scope, entered
-from millpond._core.stored_values import value_of
+from millpond._core.tables.stored_values import value_of
 
 T = TypeVar("T")
 

@@ -18,12 +18,12 @@ from crc32c import crc32c
 from millpond._core.producer.batch import Columns, PendingBatch
 from millpond._core.producer.partition_queue import SEQUENCE_MODULUS, Identity, PartitionQueue, Settle
 from millpond._core.producer.separating import SEPARATIONS_MAX
-from millpond.wire import columns as body
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence
-from millpond.wire.header import KEYED_ID_MIN
 from millpond.wire.partitioner import partition_for
-from millpond.wire.record import Headers
+from millpond.wire.records import columns as body
+from millpond.wire.records.header import KEYED_ID_MIN
+from millpond.wire.records.record import Headers
 from millpond.wire.trace_context import TRACE_HEADERS
 
 KEY_CHARACTERS_MAX: Final = 255

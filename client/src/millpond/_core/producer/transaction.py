@@ -13,9 +13,9 @@ from itertools import groupby
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.receipts import Receipt
 from millpond._core.scopes import Scope
-from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
-from millpond.wire.header import parse_header
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.header import parse_header
 
 
 class TransactionWrites:

@@ -13,13 +13,13 @@ from hashlib import blake2b
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, Protocol, Self, TypeVar
 
-from millpond._core.models import is_model
 from millpond._core.receipts import Receipt
-from millpond._core.typed_json import Json
+from millpond._serde.models import is_model
+from millpond._serde.typed_json import Json
 from millpond.wire.durations import Duration, in_seconds, is_number
 from millpond.wire.errors import DeserializationError, InvalidRequest, MillpondError
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN, slot_name
-from millpond.wire.record import Record
+from millpond.wire.records.record import Record
 from millpond.wire.timestamps import seconds
 
 if TYPE_CHECKING:  # with defaults, a bare `Message` is a complete annotation

@@ -17,7 +17,7 @@ from millpond._core.queue_topics import revived
 from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
 from millpond.wire.companions import EXPIRES
-from millpond.wire.record import NO_HEADERS, Record, mark_steering
+from millpond.wire.records.record import NO_HEADERS, Record, mark_steering
 
 MESSAGES_PER_FILL: Final = 250
 """How many `Message` objects are created at once."""

@@ -29,12 +29,12 @@ from millpond._core.worker.key_order import KeyOrder
 from millpond._core.worker.lease import Inbox, Lease, Outcome
 from millpond._core.worker.messages import Message, Verdict
 from millpond._core.worker.ready import Now, Part, Ready, lease_of
-from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
-from millpond.wire.excerpts import decoded_bytes
-from millpond.wire.header import BatchHeader, parse_header
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch, parse_batch
+from millpond.wire.records.excerpts import decoded_bytes
+from millpond.wire.records.header import BatchHeader, parse_header
+from millpond.wire.records.record import TopicPartition
 
 PING_SECONDS: Final = 3.0
 """The interval between pings, which tell brokers that the worker is alive."""

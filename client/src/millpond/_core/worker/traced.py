@@ -12,7 +12,7 @@ from typing import Any, Final, Self, TypeVar
 
 from millpond._core.tracing import OpenSpan, Tracer, TracerEnvironment
 from millpond._core.worker.messages import Message, Settlement, Verdict
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 from millpond.wire.trace_context import TraceContext, context_in
 
 K = TypeVar("K")

@@ -18,10 +18,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from millpond import _system
 from millpond._local.atomic_file import sync_directory
 from millpond._local.process import has_running_writer, is_locked
 from millpond._local.up.checks import LOCK, LOG, MARK, broker_directories, foreign_entry
+from millpond._platform import system
 from millpond.wire.errors import DirectoryInUse
 
 TEMPORARY: Final = "millpond-up-"
@@ -76,7 +76,7 @@ def _holding_lock(directory: Path) -> Iterator[None]:
     descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         try:
-            _system.lock(descriptor)
+            system.lock(descriptor)
         except BlockingIOError:
             raise DirectoryInUse(path=str(directory), holder="another `millpond up`") from None
         if not os.fstat(descriptor).st_nlink:  # the directory was removed since the lock file was opened
@@ -126,7 +126,7 @@ def _may_be_abandoned(path: Path) -> bool:
     """
     try:
         about = path.lstat()
-        if not stat.S_ISDIR(about.st_mode) or not _system.is_own(about):
+        if not stat.S_ISDIR(about.st_mode) or not system.is_own(about):
             return False
         if _has_own_mark(path):
             return foreign_entry(path) is None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._core.backoff import Deadline
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import access_pb2 as pb
 from millpond.wire.credentials import ScramKeys, Verifier
 from millpond.wire.errors import InvalidRequest

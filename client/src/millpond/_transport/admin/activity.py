@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._core.backoff import Deadline
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import activity_pb2 as pb
 from millpond.wire.demand import DemandShare, LimitedKey
 from millpond.wire.errors import MillpondError, Unauthenticated

@@ -14,14 +14,14 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.subscription import Offsets, Stop
 from millpond._core.mistaken_times import stop_warning
-from millpond._core.retry import Deadline
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_within_log, list_offsets
-from millpond._transport.connection import Connection
-from millpond._transport.retry import ATTEMPT_SECONDS
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import ATTEMPT_SECONDS
 from millpond.wire.errors import OperationTimeout
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 _log: Final = logging.getLogger("millpond")

@@ -8,9 +8,9 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import events_pb2 as pb
 from millpond.wire.cluster_events import ClusterEvent, PartitionChange
 from millpond.wire.errors import MillpondError

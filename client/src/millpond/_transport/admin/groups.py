@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.member import Position
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry, coordinated_by
 from millpond._transport.consumer.membership import GROUPS, GROUPS_TOPIC, coordinator_of
-from millpond._transport.retry import Retry, coordinated_by
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
 

@@ -6,8 +6,8 @@ from typing import Final
 
 import grpc
 
-from millpond._transport.convert import call_metadata, error_in, topic_of
-from millpond._transport.tls import ClientTls, TlsFiles
+from millpond._transport.connection.convert import call_metadata, error_in, topic_of
+from millpond._transport.connection.tls import ClientTls, TlsFiles
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import ClusterUnavailable, UnknownPartition, UnknownTopic
 

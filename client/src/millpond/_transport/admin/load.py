@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import activity_pb2 as pb
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout, Unauthenticated
 

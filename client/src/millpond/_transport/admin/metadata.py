@@ -13,10 +13,10 @@ import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from millpond._core.retry import Deadline
-from millpond._transport.channel import NOTHING
-from millpond._transport.connection import DESCRIBE_SECONDS, Connection
-from millpond._transport.watch import METADATA
+from millpond._core.backoff import Deadline
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.connection import DESCRIBE_SECONDS, Connection
+from millpond._transport.connection.watch import METADATA
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 

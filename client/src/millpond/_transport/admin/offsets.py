@@ -10,12 +10,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.time_range import expired_warning
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
-from millpond._transport.convert import error_of
-from millpond._transport.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
 from millpond.v1 import offsets_pb2
 from millpond.wire.errors import (
     ClusterUnavailable,
@@ -24,7 +24,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownPartition,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
 _log: Final = logging.getLogger("millpond")

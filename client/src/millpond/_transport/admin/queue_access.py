@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Literal
 
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
 from millpond._transport.admin.work import ask_leaders, list_page, queue_request_fields
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import Forbidden
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 Access = Literal["describe", "view", "change"]
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
 from millpond._transport.admin.metadata import catch_up, wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import admin_pb2
 from millpond.wire.errors import UnknownGroup
 

@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from millpond._core.retry import Deadline
+from millpond._core.backoff import Deadline
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import wait_for_all_brokers
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 

@@ -7,13 +7,13 @@ from typing import Any, Final
 
 from google.protobuf.message_factory import GetMessageClass
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
-from millpond._transport.retry import Retry, find_coordinator, is_transient
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry, find_coordinator, is_transient
 from millpond.v1 import schemas_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout, caused
-from millpond.wire.schemas import SCHEMAS_TOPIC
+from millpond.wire.schemas.framing import SCHEMAS_TOPIC
 
 SCHEMAS: Final = pb.DESCRIPTOR.services_by_name["SchemaService"]
 

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from millpond._core.found_records import epoch_of, with_epoch
+from millpond._core.admin.found_records import epoch_of, with_epoch
+from millpond._core.backoff import Deadline
 from millpond._core.queue_messages import (
     Cancellation,
     MessageState,
@@ -16,7 +17,6 @@ from millpond._core.queue_messages import (
     with_letter,
 )
 from millpond._core.queue_topics import dead_letter, dead_letters, tiers
-from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.work import (
@@ -27,12 +27,12 @@ from millpond._transport.admin.work import (
     listed_epoch,
     queue_request_fields,
 )
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import OperationTimeout
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.batch import decode_batch, parse_batch
+from millpond.wire.records.record import Record, TopicPartition
 
 DEAD_LETTER_SECONDS: Final = 0.02
 """The pause between two checks of whether a dead letter has reached its topic."""

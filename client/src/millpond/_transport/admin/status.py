@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView, TimedOut, TopicView, Unreached
-from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import ReportedMetadata, is_behind, newest
-from millpond._transport.channel import NOTHING
-from millpond._transport.connection import DESCRIBE_SECONDS, Connection
-from millpond._transport.convert import broker_of, topic_of
-from millpond._transport.watch import METADATA
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.connection import DESCRIBE_SECONDS, Connection
+from millpond._transport.connection.convert import broker_of, topic_of
+from millpond._transport.connection.watch import METADATA
 from millpond.v1.metadata_pb2 import Broker, ClusterMetadata, DescribeRequest
 from millpond.wire.errors import (
     BrokerNotReady,

@@ -13,13 +13,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
-from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import current, newest, wait_for_all_leaders
-from millpond._transport.channel import NOTHING
-from millpond._transport.connection import ATTEMPT_SECONDS, Connection
-from millpond._transport.convert import broker_of, topic_of
-from millpond._transport.retry import Answers, Retry
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.connection import ATTEMPT_SECONDS, Connection
+from millpond._transport.connection.convert import broker_of, topic_of
+from millpond._transport.connection.retry import Answers, Retry
 from millpond.v1 import admin_pb2, metadata_pb2
 from millpond.wire.errors import (
     InvalidRequest,
@@ -29,7 +29,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._core.backoff import Deadline
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry, coordinated_by
 from millpond._transport.producer.end_stream import TRANSACTIONS
 from millpond._transport.producer.transactional import TRANSACTIONS_TOPIC, coordinator_of
-from millpond._transport.retry import Retry, coordinated_by
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import MillpondError
 

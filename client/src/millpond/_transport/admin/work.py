@@ -11,11 +11,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
-from millpond._core.found_records import Stored, epoch_of
-from millpond._core.retry import Deadline
-from millpond._transport.channel import may_have_arrived
-from millpond._transport.connection import Connection
-from millpond._transport.retry import Answers, Retry, leader_of
+from millpond._core.admin.found_records import Stored, epoch_of
+from millpond._core.backoff import Deadline
+from millpond._transport.connection.channel import may_have_arrived
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Answers, Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import (
     ClusterUnavailable,
@@ -27,7 +27,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.rate_topics import group_in
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 AT_ONCE: Final = 16

@@ -9,22 +9,22 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.json_format import MessageToDict
 
+from millpond._core.backoff import Deadline
 from millpond._core.backup.snapshot import GroupPosition, LogStamp
 from millpond._core.cluster_view import TopicView
-from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import written_ends
 from millpond._transport.admin.groups import ask_coordinator, list_groups
 from millpond._transport.admin.offsets import OffsetQuestion, leadership_of
 from millpond._transport.admin.schemas import ask as ask_registry
 from millpond._transport.backup.outage import Outage
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry, leader_of
 from millpond._transport.consumer.membership import GROUPS_TOPIC
-from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import backup_pb2 as pb
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import Forbidden, UnknownGroup, UnknownTopic, UnsupportedFormat
 from millpond.wire.origins import EARLIER_NOTE
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
 BACKUP: Final = pb.DESCRIPTOR.services_by_name["BackupService"]

@@ -13,9 +13,9 @@ from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup.calls import topic_of
 from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.records import Diverged, RecordReader
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.errors import OffsetOutOfRange
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 class Cut:

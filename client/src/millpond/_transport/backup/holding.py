@@ -11,12 +11,12 @@ from typing import Final, TypeVar
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup.calls import ask_leader
 from millpond._transport.backup.outage import SHORT_SECONDS, Outage
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import is_transient
 from millpond._transport.producer.transactional import TRANSACTIONS_TOPIC
-from millpond._transport.retry import is_transient
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 T = TypeVar("T")
 

@@ -14,11 +14,11 @@ from typing import Final, TypeVar
 from millpond._transport.backup.calls import ask_leader, has_arrived
 from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.outage import Outage
-from millpond._transport.connection import Connection
-from millpond._transport.retry import is_transient
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import is_transient
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import MillpondError, UnknownTopic
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
 T = TypeVar("T")

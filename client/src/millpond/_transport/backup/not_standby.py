@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import InvalidRequest
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
-from millpond._transport.retry import is_transient
+from millpond._core.backoff import Deadline
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import is_transient
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 SHORT_SECONDS: Final = 3.0
 """The timeout of a call that may need a partition which is down. The backup has already waited once."""

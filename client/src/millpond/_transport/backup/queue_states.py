@@ -12,14 +12,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from millpond._background import Tasks
+from millpond._core.backoff import Deadline
 from millpond._core.backup.snapshot import QueueProgress
-from millpond._core.retry import Deadline
+from millpond._platform.background import Tasks
 from millpond._transport.backup import calls
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire import known_lines
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 PAUSE_SECONDS: Final = 2.0
 """The pause between two parts of a state, until `complete` is called. Reading slowly keeps the rest alive,

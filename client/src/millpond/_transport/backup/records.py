@@ -9,24 +9,24 @@ from typing import Final, NamedTuple, Self
 
 import grpc.aio
 
-from millpond._core.backup.comparing import Comparison, compare, has_records, stamp_of
+from millpond._core.backup.divergence import Comparison, compare, has_records, stamp_of
 from millpond._core.backup.snapshot import RecordStamp
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.whole import lacks_records
 from millpond._transport.backup.calls import topic_of
-from millpond._transport.channel import WRITE_ERRORS
-from millpond._transport.connection import Connection
+from millpond._transport.connection.channel import WRITE_ERRORS
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.retry import Retry
+from millpond._transport.connection.silence import WholeMessages
+from millpond._transport.connection.stream_pump import half_close, status_of
 from millpond._transport.consumer.stream import FETCH
-from millpond._transport.convert import error_of
-from millpond._transport.retry import Retry
-from millpond._transport.silence import WholeMessages
-from millpond._transport.stream_pump import half_close, status_of
 from millpond.v1 import fetch_pb2 as pb
-from millpond.wire.batch import Batch, parse_batch
-from millpond.wire.copied_batches import batch_from_offset
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
-from millpond.wire.header import BatchHeader, parse_header
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch, parse_batch
+from millpond.wire.records.copied_batches import batch_from_offset
+from millpond.wire.records.header import BatchHeader, parse_header
+from millpond.wire.records.record import TopicPartition
 
 CREDIT_BYTES: Final = 8 << 20
 """How many bytes the leader may send ahead."""

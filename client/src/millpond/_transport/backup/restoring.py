@@ -16,15 +16,15 @@ from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.admin.rights import RIGHTS
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.backup.calls import ask_leader, topic_of
-from millpond._transport.connection import Connection
-from millpond._transport.convert import error_of
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.retry import Retry
 from millpond._transport.producer.scheduling import BYTES_MAX, MESSAGES_MAX, SCHEDULES, coordinator_of
-from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import MadeId, partition_of
 
 M = TypeVar("M", bound=Message)

@@ -13,11 +13,11 @@ from millpond._transport.admin.access import ACCESS
 from millpond._transport.admin.rights import RIGHTS
 from millpond._transport.backup.calls import BACKUP, ask_leader
 from millpond._transport.backup.restoring import Bounds, restore_records
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import access_pb2, rights_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import InvalidRequest, UnsupportedFormat
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC, Role
 
 

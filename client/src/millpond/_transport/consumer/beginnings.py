@@ -25,9 +25,9 @@ from millpond._transport.admin.offsets import (
     list_offsets,
     warn_if_expired,
 )
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.errors import InvalidRequest, MillpondError, UnknownTopic
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 ATTEMPT_SECONDS: Final = 5.0

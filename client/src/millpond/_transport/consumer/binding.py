@@ -21,11 +21,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.assignment import Assignment
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
-from millpond._core.retry import Deadline
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReaderScope, ReadingTask, Stranded, stranded_scopes
 from millpond.wire.errors import CommitFenced, InvalidConfig, MillpondError, TransactionAborted

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from millpond._core.scopes import Scope
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 OnPartitions = Callable[[list[TopicPartition]], Awaitable[None] | None]
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from millpond._background import Tasks
 from millpond._core.consumer.assignment import Assignment
 from millpond._core.consumer.member import CommitCallback, Partition
+from millpond._platform.background import Tasks
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.callbacks import Callbacks
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 class PartitionReleaser:

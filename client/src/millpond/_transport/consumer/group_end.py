@@ -11,19 +11,19 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.assignment import Assignment
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.subscription import Offsets, Stop
-from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import stop_offsets
 from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import ATTEMPT_SECONDS
 from millpond._transport.consumer.whole_ends import Ask, find_whole_ends
-from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 POLL_SECONDS: Final = 0.1
 """The interval of checks whether the other members have also reached the end."""

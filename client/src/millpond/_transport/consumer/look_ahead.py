@@ -1,6 +1,6 @@
 """Finds out which transactions have written to parts of logs that a reader has not reached (rules 61, 62).
 
-`whole_ends` needs that to choose a reader's ends, and `_table_reader` to show a transaction in one step.
+`whole_ends` needs that to choose a reader's ends, and `_api.table_reader` to show a transaction in one step.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Final
 from millpond._core.consumer.whole import may_hide_transaction
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup.records import Diverged, RecordReader
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond.wire.errors import MillpondError, OffsetOutOfRange
-from millpond.wire.header import BatchHeader
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.header import BatchHeader
+from millpond.wire.records.record import TopicPartition
 
 AT_ONCE: Final = 8
 """Partitions that are read at the same time, each on a stream of its own."""

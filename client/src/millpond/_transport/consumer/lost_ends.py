@@ -12,8 +12,8 @@ from typing import Final
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
-from millpond._transport.connection import Connection
-from millpond.wire.record import TopicPartition
+from millpond._transport.connection.connection import Connection
+from millpond.wire.records.record import TopicPartition
 
 CHECK_SECONDS: Final = 1.0
 """The time between two checks of the cursors, and the time that a leader has to answer."""

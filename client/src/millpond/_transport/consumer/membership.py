@@ -14,18 +14,18 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from millpond._background import Tasks
+from millpond._core.backoff import Backoff, Deadline
 from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.consumer import member as core
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.refusals import stays_read_only
-from millpond._core.retry import Backoff, Deadline
-from millpond._transport import this_process
-from millpond._transport.channel import WRITE_ERRORS, Link
-from millpond._transport.connection import Connection
-from millpond._transport.convert import error_of
-from millpond._transport.retry import find_coordinator
-from millpond._transport.stream_pump import StreamPump
+from millpond._platform.background import Tasks
+from millpond._transport.connection import this_process
+from millpond._transport.connection.channel import WRITE_ERRORS, Link
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.retry import find_coordinator
+from millpond._transport.connection.stream_pump import StreamPump
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import (
     BrokerNotReady,

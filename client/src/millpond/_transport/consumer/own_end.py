@@ -12,15 +12,15 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from millpond._background import Tasks
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._core.retry import Deadline
+from millpond._platform.background import Tasks
 from millpond._transport.admin.ends import Logs
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.whole_ends import Ask, Questions, WholeEnds, find_whole_ends
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
 

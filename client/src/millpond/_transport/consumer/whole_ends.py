@@ -10,8 +10,8 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.whole import EndSearch, LeftOut
-from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import (
     POLL_SECONDS,
     POLL_SECONDS_MAX,
@@ -22,10 +22,10 @@ from millpond._transport.admin.ends import (
 )
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.look_ahead import LookAhead
 from millpond.wire.errors import OperationTimeout
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 SEARCH_SECONDS: Final = 5.0
 """How long to search for ends between transactions. If transactions always overlap, there are none."""

@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
+from millpond._core.backoff import Deadline
 from millpond._core.consumer.member import (
     Member,
     Partition,
@@ -32,11 +33,10 @@ from millpond._core.consumer.member import (
     Subscribed,
 )
 from millpond._core.gateways.known_member import KnownMember
-from millpond._core.retry import Deadline
 from millpond._runtime.opening import Openable
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin.offsets import past_the_end
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.membership import Membership, group_offsets, positions_of
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import (
@@ -48,7 +48,7 @@ from millpond.wire.errors import (
     UnknownPartition,
 )
 from millpond.wire.names import check_consumer_group_name
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 NO_TOPIC: Final = "(?!)"
 """A pattern that matches nothing: a delegate can be a member before it knows what its clients want."""

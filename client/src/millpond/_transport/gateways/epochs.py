@@ -14,14 +14,14 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._transport.admin.offsets import check_partition
-from millpond._transport.channel import WRITE_ERRORS, Link
-from millpond._transport.connection import Connection
+from millpond._transport.connection.channel import WRITE_ERRORS, Link
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.stream_pump import half_close, read_response
 from millpond._transport.consumer.stream import FETCH
-from millpond._transport.convert import error_of
-from millpond._transport.stream_pump import half_close, read_response
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 _BEYOND: Final = 1 << 62
 """An offset past the end of any log."""

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from millpond._core.cluster_view import ClusterView
 from millpond._streams.race import race
-from millpond._transport.channel import NOTHING
-from millpond._transport.connection import Connection
-from millpond._transport.convert import update_of
-from millpond._transport.watch import METADATA
+from millpond._transport.connection.channel import NOTHING
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import update_of
+from millpond._transport.connection.watch import METADATA
 from millpond.v1.metadata_pb2 import DescribeRequest, MetadataUpdate
 from millpond.wire.errors import MillpondError, Unauthenticated
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from millpond._transport.admin.access import ACCESS
-from millpond._transport.authorization import authorization_of
-from millpond._transport.connection import Connection
+from millpond._transport.connection.authorization import authorization_of
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import access_pb2 as pb
 
 TICKETS_MAX: Final = 500

@@ -16,16 +16,16 @@ import uuid
 from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry
 from millpond._transport.producer.end_stream import TRANSACTIONS
 from millpond._transport.producer.transactional import ATTEMPT_SECONDS, coordinator_of
-from millpond._transport.retry import Retry
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import (
     ProducerFenced,
     TransactionAborted,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 
 class TransactionName(NamedTuple):

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.gateways.partition_fetcher import PartitionFetcher
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.stream import FetchStreams
-from millpond.wire.batch import Batch
 from millpond.wire.errors import ClientClosed, MillpondError, UnknownPartition, UnknownTopic
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import Batch
+from millpond.wire.records.record import TopicPartition
 
 UNWANTED_SECONDS: Final = 10.0
 """A partition that has not been requested for this long is no longer read."""

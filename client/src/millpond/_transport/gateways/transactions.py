@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._transport.admin.transactions import list_transactions
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry, leader_of
 from millpond._transport.gateways.producer import TransactionName
 from millpond._transport.producer.end_stream import TRANSACTIONS
 from millpond._transport.producer.transactional import ATTEMPT_SECONDS, coordinator_of
-from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import UnknownPartition
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 CALL_SECONDS: Final = 8.0
 """How long a call may take. It is shorter than the time-outs after which gateways' clients ask again."""

@@ -14,16 +14,15 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._platform.background import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
-from millpond._transport.channel import Link
-from millpond._transport.connection import Connection
-from millpond._transport.convert import error_of
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.stream_pump import GRPC_PROBES_MAX, PROBE_SECONDS, StreamPump, until_ended
 from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE, UNREAD_SECONDS
-from millpond._transport.stream_pump import GRPC_PROBES_MAX, PROBE_SECONDS, StreamPump, until_ended
 from millpond.v1 import produce_pb2 as pb
-from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import (
     BrokerNotReady,
     ClientClosed,
@@ -33,6 +32,7 @@ from millpond.wire.errors import (
     UnknownPartition,
 )
 from millpond.wire.partitioner import has_strays
+from millpond.wire.records.batch import MESSAGE_BATCHES_MAX
 
 Acks = Literal["all", "leader", "none"]
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import grpc.aio
 
-from millpond._transport.channel import WRITE_ERRORS
-from millpond._transport.connection import Connection
+from millpond._transport.connection.channel import WRITE_ERRORS
+from millpond._transport.connection.connection import Connection
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import MillpondError
 

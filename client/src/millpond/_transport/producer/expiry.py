@@ -11,7 +11,7 @@ from typing import Any
 from millpond._core.producer.accumulator import headers_of
 from millpond.wire.companions import EXPIRES
 from millpond.wire.durations import Duration, ttl_ms
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 
 
 def expiring(headers: Any, ttl: Duration) -> Headers:

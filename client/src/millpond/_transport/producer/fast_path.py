@@ -17,12 +17,12 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.producer.accumulator import Partitioner, Preferred, Record
 from millpond._core.producer.batch import Ack, Columns, Position
 from millpond._core.producer.partition_queue import SEQUENCE_MODULUS
-from millpond._transport.convert import error_of
-from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, PooledSocket
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS, Exchange, PooledSocket
 from millpond.v1 import produce_pb2
-from millpond.wire.batch import Producer, pack_batch
 from millpond.wire.errors import Outcome, OutOfOrderSequence, ProducerFenced
 from millpond.wire.needs import NEED_CODES
+from millpond.wire.records.batch import Producer, pack_batch
 
 if TYPE_CHECKING:
     from millpond._transport.producer.topic import BoundTopic

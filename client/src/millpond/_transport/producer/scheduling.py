@@ -15,16 +15,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.partition_queue import Identity
-from millpond._core.retry import Deadline
 from millpond._core.schedule_times import When
-from millpond._transport.channel import may_have_arrived
-from millpond._transport.connection import Connection
-from millpond._transport.convert import error_of
+from millpond._transport.connection.channel import may_have_arrived
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.retry import (
+    ATTEMPT_SECONDS,
+    Retry,
+    coordinated_by,
+    find_coordinator,
+    is_transient,
+)
+from millpond._transport.connection.watch import RETRY
 from millpond._transport.producer import pipeline
-from millpond._transport.retry import ATTEMPT_SECONDS, Retry, coordinated_by, find_coordinator, is_transient
-from millpond._transport.watch import RETRY
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import (
@@ -37,7 +43,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
 
 SCHEDULES: Final = pb.DESCRIPTOR.services_by_name["ScheduleService"]

@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from millpond._core.backoff import Deadline
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.producer.transaction import TransactionWrites
-from millpond._core.retry import Deadline
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.producer.scheduling import Scheduler
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.errors import MillpondError, OperationTimeout, TransactionAborted

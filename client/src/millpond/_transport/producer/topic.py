@@ -12,20 +12,19 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any, Final, Generic, Literal, TypeVar
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.producer.accumulator import NoRoomError, Partitioner, Record, TopicIntake, headers_of
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
 from millpond._core.queue_topics import check_priority_topic
-from millpond._core.retry import Deadline
-from millpond._core.serdes import Encode, SerdeContext, is_stateless
 from millpond._runtime.process import check_clock
+from millpond._serde.serdes import Encode, SerdeContext, is_stateless
 from millpond._transport.admin.topics import create_companion
+from millpond._transport.connection.socket_pool import WAIT_SECONDS
 from millpond._transport.producer.delivery import BlankDelivery, Delivery, SendResult, claim
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of
-from millpond._transport.socket_pool import WAIT_SECONDS
-from millpond.wire.batch import TIMESTAMP_MAX_MS
 from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     BufferFull,
@@ -37,7 +36,8 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.batch import TIMESTAMP_MAX_MS
+from millpond.wire.records.record import NO_HEADERS, Headers
 from millpond.wire.timestamps import milliseconds
 
 K = TypeVar("K")

@@ -22,6 +22,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
 
+from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.producer.batch import UnawaitedFailures, copy_of
@@ -29,17 +30,16 @@ from millpond._core.producer.draft import Draft, current_draft
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.receipts import Receipt
-from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import Retry, coordinator_epoch, find_coordinator
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.membership import GROUPS_TOPIC, group_offsets
 from millpond._transport.producer.end_stream import TRANSACTIONS, EndStream
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.turns import Turns
-from millpond._transport.receiving import acknowledge_in_transaction
-from millpond._transport.retry import Retry, coordinator_epoch, find_coordinator
+from millpond._transport.worker.receiving import acknowledge_in_transaction
 from millpond.v1 import groups_pb2
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
@@ -57,7 +57,7 @@ from millpond.wire.errors import (
     Unauthenticated,
     UnknownMember,
 )
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 TRANSACTIONS_TOPIC: Final = "__transactions"
 

@@ -16,16 +16,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from millpond._background import Tasks
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import Prefetcher
+from millpond._platform.background import Tasks
 from millpond._runner import forks
 from millpond._runner.handlers import Handlers, Work
 from millpond._runner.polling import FILL_SECONDS
 from millpond._runner.running import create_handlers
 from millpond._runner.waiters import Waiters
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.worker.queue_end import queue_end
 from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch

@@ -16,13 +16,13 @@ from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.admin import work
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond._transport.connection import Connection
+from millpond._transport.connection.connection import Connection
 from millpond._transport.consumer.whole_ends import Questions, find_whole_ends
 from millpond._transport.worker.streams import QUEUES
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import Forbidden, MillpondError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 POLL_SECONDS: Final = 0.05
 """The pause between two rounds of questions to the leaders. It grows while no partition finishes."""

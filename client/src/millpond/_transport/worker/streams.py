@@ -19,7 +19,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_topics import dead_letters_of, topics_of
 from millpond._core.refusals import stays_read_only
@@ -27,12 +26,13 @@ from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Request, Settled, Stream, Tier
+from millpond._platform.background import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
-from millpond._transport import this_process
-from millpond._transport.channel import Link
-from millpond._transport.connection import Connection
-from millpond._transport.convert import error_of
-from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
+from millpond._transport.connection import this_process
+from millpond._transport.connection.channel import Link
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.convert import error_of
+from millpond._transport.connection.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
 from millpond._transport.worker.watchdog import Pulse
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import (

@@ -21,7 +21,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from millpond import _system
+from millpond._platform import system
 
 BLOCKED_SECONDS: Final = 2.0
 """A loop counts as blocked once its heartbeat is this much overdue."""
@@ -145,7 +145,7 @@ def _after_fork() -> None:
     _watchdog = _Watchdog()
 
 
-_system.at_fork(after_in_child=_after_fork)
+system.at_fork(after_in_child=_after_fork)
 
 
 def watch(what: str) -> Pulse:

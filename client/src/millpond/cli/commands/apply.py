@@ -19,8 +19,8 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.text_files import NotText, text_of
 
 if TYPE_CHECKING:
-    from millpond._definitions.nodes import Mistake, Place
-    from millpond._definitions.plan import Change, Plan
+    from millpond.cli.definitions.nodes import Mistake, Place
+    from millpond.cli.definitions.plan import Change, Plan
     from millpond.client import Client
 
 FILE_BYTES_MAX: Final = 16 << 20
@@ -65,8 +65,8 @@ def command(
       millpond apply cluster.yaml
       millpond apply cluster.yaml --prune --dry-run
     """
-    from millpond._definitions import planning, reading  # noqa: PLC0415 - help needs none of it
-    from millpond._definitions.plan import Allowed  # noqa: PLC0415 - likewise
+    from millpond.cli.definitions import planning, reading  # noqa: PLC0415 - help needs none of it
+    from millpond.cli.definitions.plan import Allowed  # noqa: PLC0415 - likewise
 
     name = file.name if isinstance(file.name, str) else "<stdin>"
     definitions, mistakes = reading.read(_text_in(file, name), os.environ)

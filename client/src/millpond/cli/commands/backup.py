@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import click
 
-from millpond import _system
+from millpond._platform import system
 from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.hints import described
@@ -198,8 +198,8 @@ class _StoppedDataDirectory:
         from millpond.backup._scope import Stopped  # noqa: PLC0415 - help needs none of it
         from millpond.client import connect  # noqa: PLC0415 - as above
 
-        if not _system.IS_POSIX:
-            raise click.UsageError(_system.NEEDS_POSIX.format("millpond backup --data-dir"))
+        if not system.IS_POSIX:
+            raise click.UsageError(system.NEEDS_POSIX.format("millpond backup --data-dir"))
         from millpond_broker.stopped import served_copy  # noqa: PLC0415 - the server, for this option only
 
         async with served_copy(self._path, lambda line: say(f"millpond: {line}"), self._timeout_s) as copy:

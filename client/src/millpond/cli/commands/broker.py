@@ -9,9 +9,9 @@ from pathlib import Path
 
 import click
 
+from millpond._platform.loading import loading
 from millpond.cli.app import Command
 from millpond.cli.texts import LEVELS
-from millpond.wire._loading import loading
 
 
 @click.command("broker", cls=Command)

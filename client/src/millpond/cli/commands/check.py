@@ -7,9 +7,9 @@ from typing import BinaryIO, Final
 
 import click
 
-from millpond._core.history.checker import check
-from millpond._core.history.operations import from_lines
 from millpond.cli.app import Command
+from millpond.cli.history.checker import check
+from millpond.cli.history.operations import from_lines
 from millpond.cli.inputs import read_text
 from millpond.cli.output import print_table
 

@@ -38,14 +38,14 @@ from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondErr
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from millpond._core.rebalance import Move
+    from millpond._core.admin.rebalance import Move
     from millpond.admin import BrokerDescription, ClusterStatus, TopicDescription
     from millpond.admin.activity import FailingTask, Figures
     from millpond.admin.load import BrokerLoad
     from millpond.admin.rebalance import Balancing
     from millpond.client import Client
     from millpond.mirror import MirrorStatus
-    from millpond.wire.record import TopicPartition
+    from millpond.wire.records.record import TopicPartition
 
 MEASURE_SECONDS: Final = 2.0
 """How long `status` waits to learn the cluster's role, and its figures: no longer than it

@@ -23,7 +23,7 @@ def command(common: CommonOptions) -> None:
       millpond export > cluster.yaml
       millpond export -o json | jq '.topics | keys'
     """
-    from millpond._definitions import exporting, state  # noqa: PLC0415 - help needs none of it
+    from millpond.cli.definitions import exporting, state  # noqa: PLC0415 - help needs none of it
 
     exporter = exporting.Exporter(with_client(common, state.fetch))
     document = exporter.document()

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 import click
 
-from millpond import _systemd
+from millpond._platform import systemd
+from millpond._platform.loading import loading
 from millpond.cli import EXTRAS, is_missing
 from millpond.cli.app import Command
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.output import object_text
 from millpond.cli.session import CommonOptions, common_with, log_on_stderr
 from millpond.cli.texts import LEVELS
-from millpond.wire._loading import loading
 
 HTTP: Final = "127.0.0.1:7075"
 DELIVERY_SECONDS: Final = 5.0
@@ -226,7 +226,7 @@ def command(
     log_on_stderr(options["log_level"])
 
     def ready(addresses: Mapping[str, str]) -> None:
-        _systemd.notify(_systemd.READY)
+        systemd.notify(systemd.READY)
         _print_addresses(addresses, "https" if http_certificate else "http", common.output)
 
     bootstrap = None if is_default_cluster() else common.bootstrap

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from millpond._core.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
+from millpond._core.admin.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table, say

@@ -14,7 +14,7 @@ from millpond.cli.inputs import read_text
 from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.wire.errors import UnknownSchema
-from millpond.wire.schemas import KINDS, LEVELS, MODES, Kind
+from millpond.wire.schemas.framing import KINDS, LEVELS, MODES, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable

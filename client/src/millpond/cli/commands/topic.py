@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from millpond._core.admin.rebalance import Move
 from millpond._core.mistaken_times import is_future
-from millpond._core.rebalance import Move
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
@@ -191,7 +191,7 @@ def _print_topic(common: CommonOptions, topic: TopicDescription, *, hides_defaul
         print(f"rebalance throttle: {round(throttle / (1 << 20), 4):g} MiB/s")
     settings = [f"{key}={value}" for key, value in sorted(topic.config.items())]
     if hides_defaults:
-        from millpond._definitions.planning_topics import DEFAULT_SETTINGS  # noqa: PLC0415 - slow to load
+        from millpond.cli.definitions.planning_topics import DEFAULT_SETTINGS  # noqa: PLC0415 - slow to load
 
         defaults = {f"{key}={value}" for key, value in DEFAULT_SETTINGS.items()}
         changed = [each for each in settings if each not in defaults]

@@ -50,7 +50,7 @@ def command(common: CommonOptions) -> None:
 
 def _explain_rejection(error: MillpondError) -> None:
     """Print the claims of a rejected JWT. An expired one may have caused a timeout instead of a rejection."""
-    from millpond._transport.authorization import authorization_of, claims_of  # noqa: PLC0415 - slow to load
+    from millpond._transport.connection.authorization import authorization_of, claims_of  # noqa: PLC0415 - slow to load
 
     claims = claims_of(authorization_of(os.environ))
     expiry = claims.get("exp")

@@ -220,7 +220,7 @@ class _ProcessInitializer:
 
 
 def _import_type(text: str, flag: str) -> Any:
-    from millpond._core.serdes import decode_with  # noqa: PLC0415 - --help does not need it
+    from millpond._serde.serdes import decode_with  # noqa: PLC0415 - --help does not need it
 
     if text in _BUILT_IN_TYPES:
         return _BUILT_IN_TYPES[text]

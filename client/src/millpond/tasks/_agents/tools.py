@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple
 
-from millpond._background import Tasks
+from millpond._platform.background import Tasks
 from millpond.tasks._agents.waiting import until_set
 from millpond.tasks._raised import running_branch
 from millpond.tasks._steps.branches import errors_of_groups

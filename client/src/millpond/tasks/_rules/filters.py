@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from millpond._core.failure_kinds import FailureKind, kind_of
-from millpond._core.matching import has_field, has_text
+from millpond._core.admin.failure_kinds import FailureKind, kind_of
+from millpond._core.admin.matching import has_field, has_text
 from millpond._jobs.call import encode
 from millpond._jobs.status import JobInfo, State
 from millpond.wire.errors import InvalidConfig

@@ -24,11 +24,11 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeAlia
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.typed_json import Json
 from millpond._jobs.call import encode
 from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
+from millpond._serde.typed_json import Json
 from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs

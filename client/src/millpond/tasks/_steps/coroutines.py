@@ -18,8 +18,8 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from millpond._background import Tasks
 from millpond._jobs.history import Cancellation, Entry
+from millpond._platform.background import Tasks
 from millpond.tasks._raised import RunningStep, running_branch, running_step
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Overtaken

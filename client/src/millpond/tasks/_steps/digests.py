@@ -17,9 +17,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, json
 
-from millpond._core.models import is_pydantic
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.history import digest_of
+from millpond._serde.models import is_pydantic
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextvars import Context
 from typing import Final
 
-from millpond._background import Tasks
+from millpond._platform.background import Tasks
 from millpond.tasks._steps.branches import frames_of, tasks_of
 
 LEND_SECONDS: Final = 0.25

@@ -14,8 +14,8 @@ from typing import Any, NoReturn, TypeVar
 from msgspec import json
 from msgspec.structs import replace
 
-from millpond._core.typed_json import Json
 from millpond._jobs.history import Entry
+from millpond._serde.typed_json import Json
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child

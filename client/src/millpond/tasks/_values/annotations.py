@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect
 
-from millpond._core.strings import is_string_like
-from millpond._core.typed_json import Json, TaskJson
+from millpond._serde.strings import is_string_like
+from millpond._serde.typed_json import Json, TaskJson
 from millpond.wire.time_subclasses import plain_time
 
 OPEN: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType)

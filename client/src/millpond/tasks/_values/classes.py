@@ -18,9 +18,9 @@ import msgspec
 import msgspec.inspect
 from msgspec import Raw, Struct, json
 
-from millpond._core.arrays import is_numpy, to_plain
-from millpond._core.models import is_model, is_pydantic
-from millpond._core.strings import is_string_like, plain_string
+from millpond._serde.arrays import is_numpy, to_plain
+from millpond._serde.models import is_model, is_pydantic
+from millpond._serde.strings import is_string_like, plain_string
 from millpond.tasks._values.annotations import converter_of
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 

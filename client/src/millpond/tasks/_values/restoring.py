@@ -9,9 +9,9 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Raw, json
 
-from millpond._core.arrays import is_numpy, with_layout
-from millpond._core.models import is_model
-from millpond._core.typed_json import Json
+from millpond._serde.arrays import is_numpy, with_layout
+from millpond._serde.models import is_model
+from millpond._serde.typed_json import Json
 from millpond.tasks._values.annotations import OPEN, converter_of, has_part, needs_pydantic, older_value
 from millpond.tasks._values.classes import (
     BY_NAME,

@@ -13,13 +13,13 @@ from zoneinfo import ZoneInfo
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.arrays import is_numpy, layout_of, to_plain, with_layout
-from millpond._core.nested_times import with_plain_times
-from millpond._core.round_trips import is_other_model
-from millpond._core.strings import is_string_like
-from millpond._core.typed_json import Json
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
+from millpond._serde.arrays import is_numpy, layout_of, to_plain, with_layout
+from millpond._serde.nested_times import with_plain_times
+from millpond._serde.round_trips import is_other_model
+from millpond._serde.strings import is_string_like
+from millpond._serde.typed_json import Json
 from millpond.tasks._values.annotations import (
     BEYOND_EQUALITY,
     OPEN,

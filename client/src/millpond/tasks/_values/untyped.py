@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
-from millpond._core.strings import is_string_like, plain_string
+from millpond._serde.strings import is_string_like, plain_string
 from millpond.tasks._values.shape import Shape
 from millpond.tasks._values.storing import copy_of
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time

@@ -16,7 +16,7 @@ from millpond._core.worker.messages import LocalHolder, Message
 from millpond._jobs.status import Status
 from millpond.tasks._rules.attempts import wait_after
 from millpond.tasks._rules.port import Lease
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 REMARK: Final = ", and still ran when its worker stopped"
 """The end of an abandoned attempt's error message, by which the next worker recognises it. Workers of all

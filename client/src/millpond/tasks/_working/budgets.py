@@ -18,9 +18,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from millpond._background import Tasks
 from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
 from millpond._jobs.call import TaskCall
+from millpond._platform.background import Tasks
 from millpond.tasks._working.overflow import Overflow
 from millpond.tasks.backends.base import LaneWorker
 

@@ -25,7 +25,7 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
 
-from millpond._background import Tasks
+from millpond._platform.background import Tasks
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._rules.attempts import AttemptOutcome

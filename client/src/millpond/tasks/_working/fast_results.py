@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from millpond import _system
 from millpond._core.worker.messages import Message
+from millpond._platform import system
 from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, Ended, is_plain_result
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks.context import Current
@@ -50,13 +50,13 @@ class FastResults:
         self._running += 1
         if self._fast_path is None or self._running > 1:
             return False
-        return _system.monotonic() - self._ended_at >= PAUSE_SECONDS
+        return system.monotonic() - self._ended_at >= PAUSE_SECONDS
 
     def end(self) -> None:
         """Note that an attempt is no longer running."""
         self._running -= 1
         if not self._running:
-            self._ended_at = _system.monotonic()
+            self._ended_at = system.monotonic()
 
     def store(self, fast: FastJob, job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
         """Try to store a plain result, if its job is still alone.
@@ -65,7 +65,7 @@ class FastResults:
         stores the outcome on the normal path, which is harmless even if this write arrives after all.
         """
         message, admission = fast
-        has_time = _system.monotonic() + SPARE_SECONDS < job.limit_at
+        has_time = system.monotonic() + SPARE_SECONDS < job.limit_at
         if not has_time or job.is_stopped or message.is_cancelled:
             return outcome
         if self._fast_path is None or self._running > 1:

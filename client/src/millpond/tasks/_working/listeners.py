@@ -15,7 +15,7 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Final
 
-from millpond._background import Tasks
+from millpond._platform.background import Tasks
 from millpond._runner.job import is_asynchronous
 from millpond.runner import Runner
 from millpond.tasks._failure import FailedAttempt

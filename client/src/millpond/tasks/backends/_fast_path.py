@@ -15,12 +15,12 @@ from millpond._jobs.backend_types import Put
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.status import JOB
 from millpond._tracing.current import current_trace
-from millpond._transport.connection import Connection
-from millpond._transport.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
-from millpond._transport.keys import KeyStreams
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.socket_pool import VALUE_BYTES_MAX
 from millpond._transport.producer.fast_path import FastSend, fast_send
 from millpond._transport.producer.topic import BoundTopic
-from millpond._transport.socket_pool import VALUE_BYTES_MAX
+from millpond._transport.tables.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
+from millpond._transport.tables.keys import KeyStreams
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks.backends.base import headers_for
 from millpond.tasks.session import partition_in_turn

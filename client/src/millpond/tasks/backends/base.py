@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Protocol, TypeVar
 
-from millpond._core.keys.entries import Write
+from millpond._core.tables.keys.entries import Write
 from millpond._core.worker.messages import Message
 from millpond._jobs.backend_types import ABSENT, Found, Put, Stored
 from millpond._jobs.call import headers_of

@@ -18,8 +18,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Final, TypeVar
 
+from millpond._core.admin.scans import Cursor, Scan
 from millpond._core.producer.accumulator import Preferred
-from millpond._core.scans import Cursor, Scan
 from millpond._jobs.backend_types import ABSENT, Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.ids import STATE_PARTITIONS
 from millpond._jobs.owner.commands import Refused, decode_answer
@@ -62,7 +62,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.partitioner import KEY_HASHES
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
 from millpond.worker import Worker
 

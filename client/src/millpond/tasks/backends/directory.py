@@ -64,7 +64,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.jobs import is_follow_up
 from millpond.wire.needs import Need
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 
 T = TypeVar("T")
 

@@ -33,9 +33,9 @@ from typing import Any, Final, get_type_hints
 
 from msgspec import Raw, msgpack
 
-from millpond import _system
-from millpond._background import Tasks
 from millpond._jobs.backend_types import Place
+from millpond._platform import system
+from millpond._platform.background import Tasks
 from millpond.tasks._rules.port import Page, Port, page_of
 from millpond.tasks.backends.base import LaneWorker, RealPort
 from millpond.tasks.backends.directory import DirectoryPort, Offsets
@@ -181,7 +181,7 @@ class SharedDirectory(RealPort):
             with ExitStack() as stack:
                 try:
                     address = (self._path / ADDRESS).read_text(encoding="utf-8")
-                    reader, writer = await _system.connect_locally(address)
+                    reader, writer = await system.connect_locally(address)
                     stack.callback(writer.transport.abort)
                     await reader.readexactly(len(_GREETING))
                 except (OSError, EOFError):
@@ -261,7 +261,7 @@ class _Holder:
             self._stack.callback(shutil.rmtree, address.parent, ignore_errors=True)
         address.unlink(missing_ok=True)
         self._stack.callback(address.unlink, missing_ok=True)
-        server = await _system.listen_locally(self._answer, str(address))
+        server = await system.listen_locally(self._answer, str(address))
         self._stack.callback(server.close)
         (path / ADDRESS).write_text(str(address), encoding="utf-8")
 

@@ -20,11 +20,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from millpond._background import Tasks
 from millpond._jobs.call import TaskCall
+from millpond._platform.background import Tasks
+from millpond._platform.system import at_fork
 from millpond._runtime import at_exit  # noqa: F401 - its exit handler has to run after the one below
 from millpond._runtime.loop_thread import LoopThread
-from millpond._system import at_fork
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks.backends.base import Backend
 from millpond.tasks.session import AppSession, Work

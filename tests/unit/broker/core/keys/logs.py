@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from millpond.wire.batch import Batch
+from millpond.wire.records.batch import Batch
 from millpond_broker.core.storage.producer_state import Producers
 
 

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from millpond._jobs.owner.change import Write
-from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.jobs import MARK, Mark, mark_in
-from millpond.wire.record import Headers
+from millpond.wire.records.batch import Batch, Producer, encode_batch
+from millpond.wire.records.record import Headers
 from millpond_broker.core.keys.entries import DELETED, NEVER, KeyEntries
 from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, marker

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.keys.router import check_indexed
+from millpond._core.tables.keys.router import check_indexed
 from millpond.errors import InvalidConfig, UnsupportedFormat
 from millpond_broker.core.metadata.stored_levels import KEYS_LEVEL
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of

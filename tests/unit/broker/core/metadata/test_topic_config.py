@@ -6,8 +6,8 @@ import dataclasses
 
 import pytest
 
-from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.records.batch import BODY_BYTES_MAX
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
 
 BOUNDS = {

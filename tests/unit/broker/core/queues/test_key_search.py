@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.records.batch import Batch, encode_batch
 from millpond_broker.core.queues import key_search
 from millpond_broker.core.queues.key_search import KeySearch, Log
 from tests.unit.broker.core.queues.leasing import Queue

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from millpond.wire.errors import InvalidRequest, InvalidSchema, MillpondError, SchemaProtected, UnknownSchema
-from millpond.wire.schemas import ID_MAX
+from millpond.wire.schemas.framing import ID_MAX
 from millpond_broker.core.schemas.events import CODEC
 from millpond_broker.core.schemas.machine import Configure, Delete, Read, Register, SchemaMachine
 from millpond_broker.core.schemas.state import Basis, Reference, Schema

@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from millpond.wire.batch import BODY_BYTES_MAX, Batch, Producer, encode_batch, seal
-from millpond.wire.compression import Codec
 from millpond.wire.errors import (
     CorruptBatch,
     InvalidRecord,
@@ -18,7 +16,9 @@ from millpond.wire.errors import (
     RecordTooLarge,
     UnsupportedFormat,
 )
-from millpond.wire.header import HEADER_BYTES, RECORDS_MAX, Attributes
+from millpond.wire.records.batch import BODY_BYTES_MAX, Batch, Producer, encode_batch, seal
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.header import HEADER_BYTES, RECORDS_MAX, Attributes
 from millpond_broker.core.storage.batch_checks import AdmissionLimits, admit, check_record_size
 
 NOW_MS = 1_700_000_000_000

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, encode_batch, parse_batch
-from millpond.wire.compacted import delete_at_ms
-from millpond.wire.compression import Codec
+from millpond.wire.records.batch import ANONYMOUS, Batch, Producer, decode_batch, encode_batch, parse_batch
+from millpond.wire.records.compacted import delete_at_ms
+from millpond.wire.records.compression import Codec
 from millpond_broker.core.storage.compaction import Compaction, Rules, is_due
 from millpond_broker.core.storage.key_map import KeyMap
 

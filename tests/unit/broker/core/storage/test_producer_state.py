@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.wire.batch import ANONYMOUS, Producer, encode_batch
 from millpond.wire.errors import OutOfOrderSequence, ProducerFenced
-from millpond.wire.header import KEYED_ID_MIN, Attributes, BatchHeader
+from millpond.wire.records.batch import ANONYMOUS, Producer, encode_batch
+from millpond.wire.records.header import KEYED_ID_MIN, Attributes, BatchHeader
 from millpond_broker.core.storage import producer_state as core_producers
 from millpond_broker.core.storage.producer_state import (
     BATCHES_REMEMBERED,

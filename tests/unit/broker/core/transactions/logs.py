@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from millpond.wire.batch import Batch, Producer, encode_batch
+from millpond.wire.records.batch import Batch, Producer, encode_batch
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.transactions import log
 from millpond_broker.core.transactions.log import LogTransactions, Transaction

@@ -2,8 +2,8 @@
 
 import pytest
 
-from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import Forbidden, OutOfOrderSequence, ProducerFenced, TransactionAborted
+from millpond.wire.records.batch import Producer, encode_batch
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction, marker

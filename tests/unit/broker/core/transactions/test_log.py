@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.batch import encode_batch, parse_batch
 from millpond.wire.errors import ProducerFenced
-from millpond.wire.header import Attributes
+from millpond.wire.records.batch import encode_batch, parse_batch
+from millpond.wire.records.header import Attributes
 from millpond_broker.core.transactions import log
 from millpond_broker.core.transactions.log import LogTransactions, Transaction
 from tests.unit.broker.core.transactions.logs import Log

@@ -7,7 +7,7 @@ from millpond._core.consumer.cursor import FetcherSession
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, Leader, cluster
 
 

@@ -10,7 +10,7 @@ from millpond._core.consumer.fetch_buffer import FetchedDivergence, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, cluster, placed
 
 

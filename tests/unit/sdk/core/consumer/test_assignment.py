@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from millpond._core.consumer.assignment import InHand
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.serdes import decode_with
+from millpond._serde.serdes import decode_with
 from millpond.wire.errors import DeserializationError
 from tests.support.fakes.leader import TOPIC_ID
 from tests.unit.sdk.core.consumer.reading import Consumer

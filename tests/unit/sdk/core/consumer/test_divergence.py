@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.support.fakes.leader import Leader, Log, cluster
 from tests.unit.sdk.core.consumer.fetching import exchange, fetcher, opened, values
 

@@ -15,7 +15,6 @@ from millpond._core.consumer.cursor import (
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import CORRUPT_ATTEMPTS, Fetcher
 from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
-from millpond.wire.batch import seal
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,
@@ -25,8 +24,9 @@ from millpond.wire.errors import (
     StorageFailed,
     UnsupportedFormat,
 )
-from millpond.wire.header import HEADER_BYTES
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import seal
+from millpond.wire.records.header import HEADER_BYTES
+from millpond.wire.records.record import TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, Leader, Log, cluster, placed
 from tests.unit.sdk.core.consumer.fetching import exchange, fetcher, opened, values
 
@@ -575,7 +575,7 @@ def test_the_fetcher_delivers_every_record_once_through_all_faults(seed: int) ->
 
 
 def _plain(data: bytes | memoryview) -> list[bytes | None]:
-    from millpond.wire.batch import decode_batch, parse_batch  # noqa: PLC0415 - beside its only use
+    from millpond.wire.records.batch import decode_batch, parse_batch  # noqa: PLC0415 - beside its only use
 
     return list(decode_batch(parse_batch(data)).values)
 

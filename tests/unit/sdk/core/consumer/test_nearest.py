@@ -7,7 +7,7 @@ from millpond._core.consumer.cursor import FetchAsk, FetchedPart, FetcherSession
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.nearest import AGAIN_SECONDS
 from millpond.wire.errors import NotLeader
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, placed
 
 KEY = TopicPartition("t", 0)

@@ -6,9 +6,9 @@ import pytest
 
 from millpond._core.consumer.cursor import FetchedPart
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.serdes import decode_with
+from millpond._serde.serdes import decode_with
 from millpond.wire.errors import ClientClosed, CorruptBatch, DeserializationError
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.unit.sdk.core.consumer.reading import Table
 
 

@@ -7,11 +7,11 @@ import pytest
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, Refused, open_batch
-from millpond._core.serdes import decode_with
-from millpond.wire.batch import Batch, encode_batch, seal
+from millpond._serde.serdes import decode_with
 from millpond.wire.errors import CorruptBatch, DeserializationError, UnsupportedFormat
-from millpond.wire.header import HEADER_BYTES, Attributes
-from millpond.wire.record import BadRecord, Headers, Record, TopicPartition
+from millpond.wire.records.batch import Batch, encode_batch, seal
+from millpond.wire.records.header import HEADER_BYTES, Attributes
+from millpond.wire.records.record import BadRecord, Headers, Record, TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, placed
 
 KEY = TopicPartition("t", 3)

@@ -9,7 +9,7 @@ import pytest
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.subscription import Subscription, assign
 from millpond.wire.errors import UnknownPartition
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.record import TopicPartition
 from tests.unit.sdk.core.views import topic, update
 
 VIEW = ClusterView().updated(

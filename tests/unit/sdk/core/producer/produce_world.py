@@ -17,7 +17,6 @@ from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, 
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions, TopicIntake
 from millpond._core.producer.batch import Columns, PendingBatch, Position
 from millpond._core.producer.sender import Answer, Sender, SenderOptions, SenderSession
-from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.errors import (
     BufferFull,
     InternalError,
@@ -31,9 +30,10 @@ from millpond.wire.errors import (
     RecordTooLarge,
     StorageFull,
 )
-from millpond.wire.header import BatchHeader
 from millpond.wire.positions import positions_text
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.batch import Producer, decode_batch, encode_batch, parse_batch
+from millpond.wire.records.header import BatchHeader
+from millpond.wire.records.record import NO_HEADERS
 from millpond_broker.core.storage.producer_state import Producers
 
 TOPIC = "t"

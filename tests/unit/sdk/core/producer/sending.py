@@ -1,6 +1,6 @@
 """Sends records, and lets some brokers acknowledge them."""
 
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 
 
 def send(world, value, key=None, partition=None):

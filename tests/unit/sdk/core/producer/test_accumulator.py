@@ -30,9 +30,9 @@ from millpond.errors import (
     RecordTooLarge,
     StorageFull,
 )
-from millpond.wire.batch import decode_batch, parse_batch
-from millpond.wire.compression import Codec
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.records.batch import decode_batch, parse_batch
+from millpond.wire.records.compression import Codec
+from millpond.wire.records.record import NO_HEADERS, Headers
 
 
 class Clock:

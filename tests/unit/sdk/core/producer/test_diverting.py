@@ -9,7 +9,7 @@ from millpond._core.producer import accumulator
 from millpond._core.producer.accumulator import ORDER_SECONDS, Preferred
 from millpond._core.producer.sender import SILENT_SECONDS, UNCONNECTED_SECONDS
 from millpond.errors import ClusterUnavailable, Outcome
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.records.record import NO_HEADERS
 from tests.unit.sdk.core.producer.produce_world import World
 from tests.unit.sdk.core.producer.sending import run, send
 

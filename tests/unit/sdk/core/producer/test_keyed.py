@@ -8,7 +8,7 @@ from millpond._core.producer.batch import Columns, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import InvalidRequest, Outcome
-from millpond.wire.record import Headers
+from millpond.wire.records.record import Headers
 from tests.unit.sdk.core.producer.produce_world import TOPIC, World
 
 

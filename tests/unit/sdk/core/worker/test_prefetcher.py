@@ -12,9 +12,9 @@ from millpond._core.consumer import record_batch
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Settled, Stream
 from millpond.errors import LeaseLost, UnsupportedFormat
-from millpond.wire.batch import encode_batch
 from millpond.wire.companions import DEAD, DEAD_LETTERS, EXPIRES
-from millpond.wire.record import Headers, TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.record import Headers, TopicPartition
 from tests.unit.sdk.core.worker.workers import NOW, Worker
 
 WAIT_SECONDS = 60

@@ -9,10 +9,10 @@ from millpond._core.worker.key_order import KeyOrder
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import Leased, Partition, Settled, Stream
-from millpond.wire.batch import encode_batch
 from millpond.wire.companions import WEIGHTS
-from millpond.wire.header import HEADER_BYTES
-from millpond.wire.record import TopicPartition
+from millpond.wire.records.batch import encode_batch
+from millpond.wire.records.header import HEADER_BYTES
+from millpond.wire.records.record import TopicPartition
 
 NOW = Now(0.0, 1_000_000.0)
 

@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 import mmh3
 
-from millpond.wire.batch import Batch, declared_body_bytes, decode_batch_parts
-from millpond.wire.compacted import keys_of
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.header import Attributes
+from millpond.wire.records.batch import Batch, declared_body_bytes, decode_batch_parts
+from millpond.wire.records.compacted import keys_of
+from millpond.wire.records.header import Attributes
 
 KEY: Final = "key"
 """The source for the record's key. Records without one share a key."""

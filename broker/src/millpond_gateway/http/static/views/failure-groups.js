@@ -14,7 +14,7 @@ export function addFailures(groups, failures) {
   }
 }
 
-// The rule of `kind_of` in the SDK's _core/failure_kinds.py.
+// The rule of `kind_of` in the SDK's _core/admin/failure_kinds.py.
 function ruleOf({ task, exception, place }) {
   const failure = `any ${exception || "failure"}${task && ` of task ${task}`}`;
   return place ? `${failure} at ${place}, whatever its message` : `${failure} with the same first line, ignoring numbers, email addresses and quoted parts`;

@@ -1,0 +1,1 @@
+"""The decisions of administration, such as the plan of a rebalance and the search for records."""

@@ -1,0 +1,133 @@
+"""Decides whether a search matches a user's value, as a person would read it: ignoring case, Unicode forms
+and JSON's escapes.
+
+`admin/scans.py` searches messages with it, and `tasks/_rules/filters.py` jobs.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, Final
+from unicodedata import category, normalize
+
+from millpond._core.admin.json_size import check_size
+
+ESCAPINGS_MAX: Final = 3
+"""How often a text is unescaped. JSON in a string of JSON, as in Celery's messages, is escaped twice."""
+
+PIECE_CHARACTERS: Final = 256
+"""A text is normalised in pieces of this length, since sorting a letter's accents takes quadratic time."""
+MARKS_MAX: Final = 30
+"""How many characters a piece may grow by, so that a letter is not parted from its accents. No language puts
+more on one letter.
+"""
+JOINED_MAX: Final = 4
+"""The most characters that normalising joins into one."""
+
+_ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])++')
+_NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
+
+
+class _Number(str):
+    """A JSON number as it was written, so that no digit is lost."""
+
+    __slots__ = ()
+
+
+def _folded(text: str) -> str:
+    """Return a text in the form in which it is compared: case-folded, and normalised to NFKC."""
+    if text.isascii():
+        return text.lower()
+    return "".join(normalize("NFKC", piece) for piece in _pieces(text.casefold()))
+
+
+def _pieces(text: str) -> Iterator[str]:
+    start = 0
+    while start < len(text):
+        end = start + PIECE_CHARACTERS
+        end_max = min(end + MARKS_MAX, len(text))
+        while end < end_max and _joins_previous(text[end]):
+            end += 1
+        yield text[start:end]
+        start = end
+
+
+def _joins_previous(character: str) -> bool:
+    """Whether it is an accent, or the vowel or the last consonant of a Korean syllable."""
+    first = normalize("NFKD", character)[0]
+    return category(first).startswith("M") or "\u1160" <= first <= "\u11ff"
+
+
+def has_text(text: str, *parts: bytes | str | None) -> bool:
+    """Whether one of the parts contains a text, in any case, as it is or with JSON's escapes undone."""
+    if not (wanted := _folded(text)):
+        return True
+    for part in parts:
+        within = part.decode(errors="replace") if isinstance(part, bytes) else part or ""
+        for _ in range(ESCAPINGS_MAX + 1):
+            if wanted in _folded(within):
+                return True
+            if "\\" not in within:
+                break
+            within = _ESCAPES.sub(lambda found: json.loads(f'"{found[0]}"'), within)
+    return False
+
+
+def has_field(field: str, value: bytes | None) -> bool:
+    """Whether a value is JSON with the field `PATH`, `PATH=VALUE` or `PATH: VALUE`. A path such as
+    `order.items.sku` looks into each item of a list. The whole value has to match, in any case. A string may
+    be in double quotes, and numbers are compared by value. JSON with more than 1,000,000 keys and values is
+    not parsed, and has no fields.
+    """
+    if not field:
+        return True
+    value = value or b""
+    with suppress(ValueError, RecursionError):  # it is no JSON, or too much
+        whole = value.decode(json.detect_encoding(value), "surrogatepass")
+        check_size(whole)
+        root = json.loads(whole, parse_int=_Number, parse_float=_Number)
+        for separator in ("=", ": "):
+            path, has_value, wanted = field.partition(separator)
+            found = _at(root, path.strip())
+            if found and (not has_value or _has_value(found, wanted.strip())):
+                return True
+    return False
+
+
+def _has_value(found: list[Any], wanted: str) -> bool:
+    """Whether one of these JSON values is what a person means by `wanted`."""
+    if _has_whole_text((each if isinstance(each, str) else json.dumps(each) for each in found), wanted):
+        return True
+    with suppress(ValueError, ArithmeticError):  # it is no JSON string, or an exponent is out of range
+        if wanted.startswith('"'):
+            return _has_whole_text((each for each in found if type(each) is str), json.loads(wanted))
+        if _NUMBER.fullmatch(wanted):
+            return Decimal(wanted) in (Decimal(each) for each in found if isinstance(each, _Number))
+    return False
+
+
+def _has_whole_text(texts: Iterator[str], wanted: str) -> bool:
+    wanted = _folded(wanted)
+    short_enough = (text for text in texts if len(text) <= JOINED_MAX * len(wanted))
+    return wanted in map(_folded, short_enough)
+
+
+def _at(root: Any, whole_path: str) -> list[Any]:
+    """Return the values at a path, in any order. Names may have dots of their own."""
+    found = []
+    left: list[tuple[list[Any], str | None]] = [([root], whole_path)]  # a path is None at its end
+    while left:
+        nodes, path = left.pop()
+        for node in nodes:
+            if isinstance(node, list) and node:
+                left.append((node, path))
+            elif path is None:
+                found.append(node)
+            elif isinstance(node, dict):
+                names = [name for name in node if f"{path}.".startswith(f"{name}.")]
+                left += [([node[name]], path[len(name) + 1 :] or None) for name in names]
+    return found

@@ -1,0 +1,121 @@
+"""The cursors and steps of a *scan*, which reads any number of messages, a bounded piece at a time.
+
+Each step returns some items, and a cursor from which the next step continues. `admin/scans.py` and
+`tasks/scans.py` do the reading.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.records.record import Record, TopicPartition
+
+T = TypeVar("T")
+
+Span = tuple[int, int]
+"""The offsets of a partition that are still to be read: the first, and the one after the last."""
+
+
+class Cursor(NamedTuple):
+    """The position at which a scan continues.
+
+    It consists of plain values, so it can be stored as JSON.
+    """
+
+    part: str = ""
+    """The current part of a scan that has several (see `in_turn`)."""
+    spans: dict[str, dict[int, Span]] | None = None
+    """The offsets that are still to be read, by topic and partition."""
+    position: tuple[int, ...] = ()
+    """Where a scan of scheduled messages continues."""
+
+
+@dataclass(frozen=True)
+class Scan(Generic[T]):
+    """One page of a scan."""
+
+    items: list[T]
+    """The page's items. The list can be empty even though the scan has not finished."""
+    rest: Callable[[int], Cursor | None]
+    """`rest(n)` returns the cursor that continues after the first `n` items, or `None` if nothing is left."""
+
+
+def cursor_of(spans: Mapping[TopicPartition, Span]) -> Cursor | None:
+    """Create a cursor that scans the given offset ranges.
+
+    Args:
+        spans: For each partition, the first offset to read and the offset after the last.
+
+    Returns:
+        The cursor, or `None` if all ranges are empty.
+    """
+    nested: dict[str, dict[int, Span]] = {}
+    for key, (start, end) in spans.items():
+        if start < end:
+            nested.setdefault(key.topic, {})[key.partition] = start, end
+    return Cursor(spans=nested) if nested else None
+
+
+def spans_of(cursor: Cursor) -> dict[TopicPartition, Span]:
+    """Return the offsets that a cursor has left. Raises InvalidConfig."""
+    spans = {
+        TopicPartition(topic, partition): span
+        for topic, partitions in (cursor.spans or {}).items()
+        for partition, span in partitions.items()
+    }
+    if not spans or not all(0 <= start < end <= OFFSET_MAX for start, end in spans.values()):
+        raise foreign_cursor()
+    return spans
+
+
+def foreign_cursor() -> InvalidConfig:
+    """Return the error for a cursor that this scan has not made."""
+    return InvalidConfig(key="after", reason="is not a cursor of this scan")
+
+
+def merged(
+    before: Mapping[TopicPartition, Span],
+    pieces: Sequence[tuple[list[T], Span]],
+    record_of: Callable[[T], Record[Any, Any]],
+    *,
+    backward: bool,
+) -> Scan[T]:
+    """Merge by time what was read of each partition, into one step.
+
+    `before` has each partition's span before the read. `pieces` has, in the same order, the items that were
+    read, sorted by offset, and the span that is left.
+    """
+    runs = (piece[::-1] if backward else piece for piece, _ in pieces)
+    items = list(heapq.merge(*runs, key=lambda item: record_of(item).timestamp, reverse=backward))
+
+    def rest(taken: int) -> Cursor | None:
+        left = {key: span for key, (_, span) in zip(before, pieces, strict=True)}
+        for record in map(record_of, reversed(items[taken:])):
+            start, end = before[key := TopicPartition(record.topic, record.partition)]
+            left[key] = (start, record.offset + 1) if backward else (record.offset, end)
+        return cursor_of(left)
+
+    return Scan(items, rest)
+
+
+async def in_turn(
+    parts: Sequence[str], after: Cursor | None, scan: Callable[[str, Cursor | None], Awaitable[Scan[T]]]
+) -> Scan[T]:
+    """Take the next step of a scan that goes through these parts one after the other."""
+    if after is None and not parts:
+        return Scan([], lambda _: None)
+    part = parts[0] if after is None else after.part
+    if part not in parts:
+        raise foreign_cursor()
+    step = await scan(part, after if after is not None and (after.spans or after.position) else None)
+    following = next(map(Cursor, parts[parts.index(part) + 1 :]), None)
+
+    def rest(taken: int) -> Cursor | None:
+        return following if (cursor := step.rest(taken)) is None else cursor._replace(part=part)
+
+    return Scan(step.items, rest)

@@ -1,0 +1,1 @@
+"""The decisions of tables. `keys` has those of lazy tables."""

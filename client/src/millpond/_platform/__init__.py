@@ -1,0 +1,1 @@
+"""The operating system and the process. The broker imports this package too."""
