@@ -66,4 +66,5 @@ def test_no_gate_is_for_a_level_that_every_cluster_has() -> None:
     old_gate = re.compile(r"stored_levels|feature_level(\(\))? *[<>]=? *\d")
     sources = [path for source in SOURCES for path in (ROOT / source).rglob("*.py")]
     gates = [path for path in sources if old_gate.search(path.read_text(encoding="utf-8"))]
-    assert [path for path in gates if path.parent.parts[-2:] != ("core", "metadata")] == []
+    elsewhere = [path.parts[-3:] for path in gates if path.parent.parts[-2:] != ("core", "metadata")]
+    assert elsewhere == [("core", "queues", "settings.py")]  # it parses the settings in metadata commands

@@ -46,8 +46,14 @@ async def test_a_stopped_cluster_opens_without_one_broker_which_joins_only_once_
         await asyncio.to_thread(subprocess.run, program, env=environment, check=True, timeout=WAIT_SECONDS)
         with pytest.raises(UnsupportedFormat):
             await cluster.client()
-        for number in range(3):
-            cluster.kill(number)
+        cluster.kill(0)
+        config = cluster.data_dir / "broker-1" / "broker.toml"
+        alone = [sys.executable, "-m", "millpond", "broker", "--config", config, "--alone"]
+        refused = await asyncio.to_thread(subprocess.run, alone, capture_output=True, timeout=WAIT_SECONDS)
+        assert refused.returncode != 0
+        assert b"broker 2" in refused.stderr
+        cluster.kill(1)
+        cluster.kill(2)
         await asyncio.gather(cluster.upgrade(0), cluster.upgrade(1))
         async with cluster.client(timeout=WAIT_SECONDS) as client, client.producer() as producer:
             assert (await client.admin.status()).feature_level == FEATURE_LEVEL

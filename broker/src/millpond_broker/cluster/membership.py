@@ -22,7 +22,7 @@ from millpond.wire.errors import (
     StorageFull,
 )
 from millpond.wire.feature_levels import PREVIOUS_LEVEL
-from millpond_broker.cluster.feature_level import check_hold
+from millpond_broker.cluster.feature_level import check_hold, has_older_data
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.cluster.starts import Starts
 from millpond_broker.core.backoff import Backoff
@@ -166,6 +166,9 @@ class Membership:
 
     async def _record_start(self) -> None:
         if self.starts is not None:
+            # With a recorded start, this broker would no longer lift older metadata after a restart.
+            if has_older_data(self.starts.directory):
+                await self.metadata.wait(lambda image: image.feature_level >= PREVIOUS_LEVEL)
             image = self.metadata.image if self.is_alone else await self._fetch_latest_metadata()
             await self.starts.record(image.brokers.get(self.broker_id), is_alone=self.is_alone)
 

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -36,7 +36,7 @@ from millpond_broker.metadata.single_voter import replayed
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, is_formatted
 from millpond_broker.observe.logs import event
-from millpond_broker.peers.port import PeerStreams, PeerUnreachable, Purpose
+from millpond_broker.peers.port import PeerStreams, PeerTooOld, PeerUnreachable, Purpose
 from millpond_broker.storage.cluster_record import (
     ClusterRecord,
     DirectoryRole,
@@ -183,11 +183,12 @@ class Takeover:
         directory_ids = {each.directory.directory_id for each in survivors}
 
         async def is_in_cluster(broker_id: int, address: str) -> bool:
-            with suppress(PeerUnreachable):
+            try:
                 stream = await self.streams.open(broker_id, address, Purpose.CONTROL, ANSWER_SECONDS_MAX)
-                stream.close()
-                return stream.peer.cluster_id == image.cluster_id or stream.peer.directory_id in directory_ids
-            return False
+            except PeerUnreachable as error:
+                return isinstance(error, PeerTooOld)
+            stream.close()
+            return stream.peer.cluster_id == image.cluster_id or stream.peer.directory_id in directory_ids
 
         # The lock of a survivor's directory proves nothing if that is a copy from another machine.
         known = (each.broker_id for each in survivors if each.broker_id is not None)

@@ -62,6 +62,10 @@ class PeerUnreachable(Exception):
     """No stream could be opened: the broker did not answer in time, was another one, or refused."""
 
 
+class PeerTooOld(PeerUnreachable):
+    """A broker answers, but its release cannot run beside this one."""
+
+
 class PeerRefused(PeerUnreachable):
     """One of the two brokers does not admit the other, with the reason. Retrying does not help."""
 

@@ -108,6 +108,7 @@ def _with_new_leader(
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
+        throttle=old.throttle,
         floors=old.floors,
     )
 
@@ -134,6 +135,7 @@ def with_recovering_leader(old: PartitionImage, leader: int) -> PartitionImage:
         recovering_epoch=old.leader_epoch + 1,
         adding=old.adding,
         removing=old.removing,
+        throttle=old.throttle,
         floors=old.floors,
     )
 
@@ -201,6 +203,7 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
+        throttle=old.throttle,
         floors=floors,
     )
 
@@ -260,6 +263,7 @@ def without_isr_member(
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
+        throttle=old.throttle,
         floors=floors,
         cuts=cuts,
     )
@@ -287,6 +291,7 @@ def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
+        throttle=old.throttle,
         floors=old.floors,
         cuts=_truncations_of(old, (broker_id,)),
         unverified=_unverified_of(old, (broker_id,)),
@@ -404,6 +409,7 @@ def after_registration(
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
+        throttle=old.throttle,
         floors=old.floors,
         cuts=cuts,
         unverified=old.unverified,

@@ -68,6 +68,8 @@ PROPOSERS_LEVEL: Final = 11
 """The number of remembered proposers follows that of the brokers (rule 12)."""
 BALANCING_LEVEL: Final = 11
 """The controller can balance the cluster (rule 55)."""
+QUEUE_RULES_LEVEL: Final = 11
+"""Queues have `fair`, `filter` and `give_up_after`."""
 VIEW_LEVEL: Final = 11
 """Rules can allow `view`."""
 POWER_LOSS_LEVEL: Final = 14

@@ -21,6 +21,7 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import is_fair_option
 from millpond.wire.feature_levels import ABANDONED_LEVEL
 from millpond.wire.filters import parse_filter
+from millpond_broker.core.metadata.stored_levels import QUEUE_RULES_LEVEL
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
 if TYPE_CHECKING:  # the metadata contain these settings
@@ -346,16 +347,12 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "abandoned": _Setting("is_abandoned", _parse_flag, _format_flag, level=ABANDONED_LEVEL),
     "since": _Setting("since", _integer_parser(0, (1 << 64) - 1)),
     "webhook_secret": _Setting("webhook_secret", _parse_webhook_secret),
-    "fair": _Setting("fair", _parse_fair),
-    "filter": _Setting("filter", _parse_filter),
-    "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms")),
+    "fair": _Setting("fair", _parse_fair, level=QUEUE_RULES_LEVEL),
+    "filter": _Setting("filter", _parse_filter, level=QUEUE_RULES_LEVEL),
+    "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms"), level=QUEUE_RULES_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""
-_GUESSED: Final = tuple(
-    key
-    for key in _SETTINGS
-    if key not in ("webhook_secret", "fair", "filter", "give_up_after") and not level_of(key)
-)
+_GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret" and not level_of(key))
 """The keys suggested for an unknown one. Brokers of all versions have to refuse it with the same words."""
 SECRETS: Final = ("webhook_secret",)
 """Keys whose values are never shown."""

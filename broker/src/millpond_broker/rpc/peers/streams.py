@@ -26,6 +26,7 @@ from millpond_broker.peers.port import (
     Peer,
     PeerRefused,
     PeerStream,
+    PeerTooOld,
     PeerUnreachable,
     Purpose,
     StreamClosed,
@@ -176,6 +177,8 @@ class GrpcPeerStreams:
         if isinstance(result, LinkRefused):
             if result.reason is Reason.NOT_ADMITTED:
                 raise PeerRefused(result.detail)
+            if result.reason is Reason.VERSION:
+                raise PeerTooOld(f"{result.reason}: {result.detail}")
             raise PeerUnreachable(f"{result.reason}: {result.detail}")
         if not offered:
             return result

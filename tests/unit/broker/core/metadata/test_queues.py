@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 
 from millpond.wire.companions import companion_id
-from millpond.wire.errors import ErrorCode
+from millpond.wire.errors import ErrorCode, InvalidConfig
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
 from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.core.metadata.queues import set_queue
 from millpond_broker.core.metadata.stored_levels import QUEUE_SETTINGS_LEVEL
 from millpond_broker.core.queues.settings import (
     DEFAULTS,
@@ -141,3 +142,12 @@ def test_an_asterisk_stands_for_any_text() -> None:
     assert not matches("a*a", "a")
     assert not matches("a*b*c", "ac")
     assert not matches("*bc*c", "abc")
+
+
+def test_a_replay_below_its_level_refuses_fair_as_the_brokers_of_that_time_did(c: Cluster) -> None:
+    for command in (
+        SetQueue(id_of("emails"), "mailers", (("fair", "key"),)),
+        SetQueue(id_of("emails"), "mailers", (), ("fair",)),
+    ):
+        with pytest.raises(InvalidConfig, match=r"unknown setting$"):
+            set_queue(c.image, c.index + 1, command)

@@ -1,4 +1,4 @@
-"""The upgrade to level 27 takes the throttles of rebalances out of `catch_up_rate` (rule 79)."""
+"""A move has its throttle until it ends. The upgrade takes throttles out of `catch_up_rate` (rule 79)."""
 
 import pytest
 
@@ -12,6 +12,7 @@ from millpond_broker.core.metadata.commands import (
     SetTopicConfig,
 )
 from tests.support.builders.metadata import cluster, id_of, topic
+from tests.support.builders.replicas import ORDERS, replicated
 
 T = id_of("t")
 
@@ -38,3 +39,17 @@ def test_a_throttle_goes_to_the_running_moves_and_a_limit_stays(stored, limit, t
         limit,
         [throttle, 0],
     )
+
+
+def test_a_move_keeps_its_throttle_through_changes_of_the_isr_and_the_leader():
+    c = replicated(1, 2, 3, 4, 5, level=MOVE_THROTTLE_LEVEL)
+    c.must(topic("orders", (1, 2, 3)))
+    c.must(
+        ReassignPartitions((Reassignment(ORDERS, 0, (1, 4, 5), c.partition("orders").partition_epoch, 1000),))
+    )
+    assert c.in_sync(1, 2, 3, 4) is None
+    for broker_id in (1, 2, 3, 4):
+        c.fence(broker_id)
+        assert c.partition("orders").throttle == 1000
+    c.unfence(4)
+    assert (c.partition("orders").leader, c.partition("orders").throttle) == (4, 1000)
