@@ -80,7 +80,7 @@ async def test_a_batch_does_not_wait_at_a_leader_that_was_replaced():
 
 async def test_the_first_batch_waits_for_the_tunnel_that_it_needs(tmp_path, monkeypatch):
     for limit in "http2.session.CONNECT_SECONDS", "detours.PROBE_SECONDS":
-        monkeypatch.setattr(f"millpond._transport.{limit}", WAIT_SECONDS)
+        monkeypatch.setattr(f"millpond._transport.connection.{limit}", WAIT_SECONDS)
     batch, run = bytes(encode_batch([b"x"], 1_700_000_000_000).data), Broker.run
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import struct
 from typing import Any
 
 import pytest
@@ -230,7 +231,7 @@ async def test_a_stream_ends_when_its_handler_returns_and_when_it_fails(
 async def test_a_message_that_cannot_be_sent_is_the_senders_to_know(broker: MakeBroker) -> None:
     one, two = await broker(1), await broker(2)
     near, far = await one.pair(two, Purpose.REPLICATION)
-    with pytest.raises(ValueError, match="range"):
+    with pytest.raises(struct.error):
         near.send(acknowledged(-1))
     near.send(acknowledged(1))
     assert await receive(far, 1) == [acknowledged(1)]

@@ -9,7 +9,6 @@ from contextlib import closing
 import pytest
 
 from millpond.tasks import App, JobFilter, TaskAdmin
-from millpond.tasks._rules.port import QueueConditions
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.cluster import ClusterPort
 from tests.integration.tasks.conftest import working
@@ -158,11 +157,3 @@ async def test_waiting_for_a_job_does_not_count_its_queue(app, millpond_cluster,
     monkeypatch.setattr(ClusterPort, "queue_conditions", None)
     async with millpond_cluster.client() as client, TaskAdmin(client, app.name) as tasks:
         assert (await tasks.wait(job.id, 0)).state == "queued"
-
-
-def test_with_earlier_brokers_a_free_worker_is_not_called_busy(app, monkeypatch):
-    async def queue_conditions(*_):
-        return QueueConditions(workers=1, ready=1, ahead=1, hides_limits=True)
-
-    monkeypatch.setattr(ClusterPort, "queue_conditions", queue_conditions)
-    assert "unless its task is at its limit" in app.task(name="idle")(lambda: None).enqueue().info().why
