@@ -369,7 +369,7 @@ storage-fuzz: $(VENV)/.installed-dev ## fuzz the log on a simulated disk: EXAMPL
 	then result=clean; else result=FAILED; fi; \
 	echo "$$(date -u +%F) $$($(BIN)/python deploy/version.py) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
 
-upgrade: $(VENV)/.installed-dev ## test a three-broker rolling upgrade under load from the last release (or FROM=commit), verifying every record
+upgrade: $(VENV)/.installed-dev ## test a three-broker rolling upgrade under load from the last release (or FROM=a later commit), verifying every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
 
 bank: $(VENV)/.installed-dev ## repeatedly kill the bank example and its brokers: MINUTES=n SEED=n

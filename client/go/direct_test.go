@@ -6,7 +6,6 @@ import (
 	"io"
 	"maps"
 	"net"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -88,8 +87,7 @@ func (s *scene) sendUntilMoved() (count int64) {
 	return count
 }
 
-// Older releases take this test too. MILLPOND_TEST_LACKS names the oldest of "queues", "direct" and
-// "probes" that they lack.
+// The previous release takes this test too.
 func TestRecordsOfAnySizeKeepTheirOrderWhileAllStreamsMove(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	taps, consumer, handled := s.tapped(), s.consumer(), make(chan string, 1)
@@ -97,8 +95,6 @@ func TestRecordsOfAnySizeKeepTheirOrderWhileAllStreamsMove(t *testing.T) {
 		handled <- string(m.Value)
 		return nil
 	})
-	lacks := os.Getenv("MILLPOND_TEST_LACKS")
-	canMove := lacks == "" || lacks == "probes"
 	var moved []*tap
 	isBusy := func() bool { // those of the consumer and the worker have carried records
 		for len(taps) > 0 {
@@ -108,24 +104,16 @@ func TestRecordsOfAnySizeKeepTheirOrderWhileAllStreamsMove(t *testing.T) {
 			return it.received.Load() < 100_000
 		})) == 2
 	}
-	for n := 0; n < enough/4 || (canMove && !(isBusy() && s.movedLink() != nil)); n++ {
+	for n := 0; n < enough/4 || !(isBusy() && s.movedLink() != nil); n++ {
 		values := []string{"secret", strings.Repeat("x", n%3*40_000), "last"}
 		s.send(values...)
 		equal(t, slices.Equal(s.read(consumer, 3), values), true)
-		for i := 0; i < len(values) && lacks != "queues"; i++ {
+		for i := range values {
 			equal(t, next(s, handled) == values[i], true)
 		}
 	}
-	if lacks == "queues" {
-		s.is(stop(), ErrUnsupportedFormat)
-	} else {
-		s.ok(stop())
-	}
-	if !canMove {
-		equal(t, len(taps), 0)
-		return
-	}
-	equal(t, s.movedLink().knowsSigns.Load(), lacks == "")
+	s.ok(stop())
+	equal(t, s.movedLink().knowsSigns.Load(), true)
 	s.send("secret")
 	equal(t, slices.ContainsFunc(moved, func(it *tap) bool { return it.sawPlain.Load() }), s.encryption == nil)
 }

@@ -16,8 +16,6 @@ from tests.support.waiting import block_until
 from tests.upgrade.cluster import UpgradedCluster
 
 ROOT = Path(__file__).parents[3]
-LACKS = {"aca6f84": "queues", "519d3508": "direct", "6b4fd346": "probes"}
-"""The oldest feature that a release lacks, if it lacks any: see client/go/direct_test.go."""
 pytestmark = pytest.mark.timeout(400)  # the first run compiles gRPC
 
 
@@ -54,16 +52,14 @@ def test_busy_streams_use_bootstrap_addresses_if_the_advertised_ones_fail():
     assert "--- PASS" in output
 
 
-@pytest.mark.parametrize("commit", RELEASED)
-def test_busy_streams_work_with_the_broker_of_an_earlier_release(tmp_path, commit):
-    extract_source(commit, tmp_path)
+def test_busy_streams_work_with_the_broker_of_the_previous_release(tmp_path):
+    extract_source(RELEASED[-1], tmp_path)
     with UpgradedCluster(tmp_path, 1) as cluster:
         output = run(
             ["go", "test", "-race", "-count=1", "-v", "-run=WhileAllStreamsMove", "."],
             ROOT / "client/go",
             MILLPOND_BOOTSTRAP=cluster.bootstrap,
             MILLPOND_TEST_PYTHON=sys.executable,
-            MILLPOND_TEST_LACKS=LACKS.get(commit, ""),
         )
     assert "--- PASS" in output
 
