@@ -7,11 +7,13 @@ import os
 import threading
 import uuid
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, StorageFailed
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import (
     AddVoter,
@@ -238,7 +240,7 @@ async def test_a_lone_broker_becomes_the_first_of_three_voters(tmp_path: Path) -
         run_blocking=group.disk.run,
     )
     await solo.propose(ClaimController(1, solo.term), SECONDS_MAX)
-    before = await solo.propose(registration(1), SECONDS_MAX)
+    before = await solo.propose(replace(registration(1), feature_level=FEATURE_LEVEL), SECONDS_MAX)
     assert isinstance(before, Ok)
     refused = await solo.propose(AddVoter(voter(2)), SECONDS_MAX)
     assert isinstance(refused, NotApplied), "it runs alone"
