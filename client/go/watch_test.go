@@ -17,7 +17,8 @@ type namedCluster struct {
 }
 
 func (n namedCluster) Watch(_ *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.MetadataUpdate]) error {
-	err := stream.Send(&pb.MetadataUpdate{Changed: &pb.ClusterMetadata{ClusterId: []byte(n.id)}})
+	cluster := &pb.ClusterMetadata{ClusterId: []byte(n.id), CurrentFeatureLevel: previousLevel}
+	err := stream.Send(&pb.MetadataUpdate{Changed: cluster})
 	<-stream.Context().Done()
 	return err
 }

@@ -370,7 +370,11 @@ class World:
             found = positions.get(partition)
             next_offset = found.next_offset if found else None
             is_deleted = partition[0] not in self.topics.by_id
-            if next_offset not in self.possible.get(partition, {None}) and not is_deleted:
+            possible = self.possible.get(partition, {None})
+            _, first_partitions = self.history[0].by_id.get(partition[0], ("", 0))
+            if None in possible and partition[1] >= first_partitions:
+                possible = possible | {0}  # a group begins at the start of a new partition (rule G10)
+            if next_offset not in possible and not is_deleted:
                 raise Violation(f"the position of {partition} is {next_offset}, which was not committed")
             self.possible[partition] = {next_offset}
 

@@ -193,8 +193,8 @@ def test_workers_pass_a_gap(lost):
         await client.admin.give_up_damaged("orders", partition=0)
         seen = set()
         async with client.worker("orders", group="hands") as worker:
-            for _ in range(3):
-                for message in await worker.poll():
+            for _ in range(8):
+                for message in await worker.poll(timeout=1.0):
                     seen.add(message.offset)
                     message.reject("to the dead letters")
         assert seen == set(range(8)) - {lost}

@@ -13,7 +13,7 @@ from typing import Any, Final
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from millpond_broker.core.cluster.planner import plan
+from millpond_broker.core.cluster.planner import PlanOptions, plan
 from millpond_broker.core.metadata import apply as machine
 from millpond_broker.core.metadata.apply import (
     EMPTY,
@@ -257,13 +257,14 @@ def test_a_plan_of_the_controller_is_applied_completely_and_leaves_nothing_to_pl
     for data in sent:
         image, _ = apply(image, image.version + 1, decode(data))
     sequence = 0
+    options = PlanOptions(lifts=True)
     for _ in range(PLANS_MAX):
-        for command in plan(image, alive(image, *live), 0):
+        for command in plan(image, alive(image, *live), 0, options):
             sequence += 1
             envelope = Envelope(b"controller".ljust(16), sequence, image.controller_epoch, command)
             image, result = apply(image, image.version + 1, decode(encode(envelope)))
             assert result in (Applied(), Applied(()))
-    assert plan(image, alive(image, *live), 0) == []
+    assert plan(image, alive(image, *live), 0, options) == []
 
 
 @settings(max_examples=100)

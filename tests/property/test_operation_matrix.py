@@ -165,6 +165,7 @@ async def alter_min_insync(client):
 
 @row("reassign elect_leaders", MAIN, brokers=3)
 async def reassign(client):
+    await asyncio.sleep(2)  # until it is stored that the worker has left, a new leader waits for it (rule Q3)
     await client.admin.reassign("jobs", {0: [2, 3]}, wait=True)
     assert {key.topic for key in await client.admin.elect_leaders("jobs")} <= MAIN
     assert await delivered(client) == READY | DELAYED

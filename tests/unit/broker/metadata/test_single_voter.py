@@ -15,6 +15,7 @@ from typing import TypeVar
 import pytest
 
 from millpond.wire.errors import ErrorCode, NotADataDirectory, StorageFailed, StorageFull
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.metadata.apply import MetadataImage, Refused, digest
 from millpond_broker.core.metadata.commands import (
     Barrier,
@@ -420,7 +421,7 @@ async def test_a_compaction_without_room_is_left_for_later() -> None:
 
 
 def registration_of(start: int) -> RegisterBroker:
-    return RegisterBroker(1, id_of(f"start {start}"), disk_of(1), "a:1", "a:2", "", "0.1")
+    return RegisterBroker(1, id_of(f"start {start}"), disk_of(1), "a:1", "a:2", "", "0.1", FEATURE_LEVEL)
 
 
 LIFE: list[Command] = [
