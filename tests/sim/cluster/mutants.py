@@ -367,7 +367,7 @@ MUTANTS: Final = (
         "_review_isr_candidate",
         _joins_whatever_it_has,
         ("isr-reaches-hw", "leader-completeness"),
-        found_by=6,
+        found_by=105,
     ),
     Mutant(
         "who left the ISR stays eligible for ever (rule 13)",
