@@ -38,7 +38,6 @@ CONFIG: Final[dict[str, Any]] = {
     "compaction_dirty_percent": 40,
     "compaction_lag_ms_min": 10,
     "key_hash": "crc32",
-    "split_keys": "allow",
     "keys_max": 1000,
     "compression": "gzip",
     "catch_up_rate": 1 << 30,

@@ -245,7 +245,7 @@ FEATURES: Final = (
     Feature("catch-up", catch_up.begin, lambda context: context.own_topics.update(catch_up.TOPICS)),
     Feature("gaps", gaps.begin),
     Feature("time ranges", time_ranges.begin, lambda context: context.own_topics.update(time_ranges.TOPICS)),
-    Feature("key writers", key_writers.begin, lambda context: context.own_topics.update(key_writers.TOPICS)),
+    Feature("key writers", key_writers.begin, key_writers.shape),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

@@ -53,7 +53,8 @@ class DefaultMember(Member):
             await client.admin.reset_offsets(GROUP, name, shift=0)
             self.world.count("resets after a gap")
         finally:  # a call that fails may have taken effect
-            logs = [log for topic in self.model.living(name) for log in topic.logs]
+            topics = [each for topic in self.model.living(name) for each in self.model.with_priorities(topic)]
+            logs = [log for topic in topics for log in topic.logs]
             self.subscription.gaps += [(log, range(log.start)) for log in logs]
 
     async def _pass_over(self, _consumer: Consumer[Any, Any], gap: OffsetOutOfRange, log: Log, /) -> None:

@@ -1,7 +1,7 @@
 """The SDK and a Kafka client race for topics, and place keys differently (rule 84).
 
 split-key     no topic acknowledges keyed records of both
-locked-out    and no topic rejects both
+locked-out    and no topic rejects both, or either if it is from before the upgrade or allows split keys
 """
 
 from __future__ import annotations
@@ -13,18 +13,27 @@ from typing import Final
 from millpond.client import Client
 from millpond.gateways import batch_writer, encode_batch, find_topic
 from millpond.wire.errors import InvalidRecord, MillpondError
+from millpond.wire.feature_levels import KEY_WRITERS_LEVEL
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import RunContext
 from tests.sim.mixed.model import Told
 from tests.sim.mixed.writers import Writing
 
 TOPICS: Final = {f"raced{number}": {"partitions": 2, "config": {"retention_ms": -1}} for number in range(3)}
+ALLOWING: Final = "raced2"
 TURN_SECONDS: Final = 1.5
 """Both write to one topic for this long, so that they begin with the next at about the same time."""
 ANSWER_SECONDS: Final = 10
 
 Answers = defaultdict[tuple[str, str], set[str]]
 """By anomaly and topic: the programs whose answers count towards it."""
+
+
+def shape(context: RunContext) -> None:
+    context.own_topics.update(TOPICS)
+    if context.world.image.feature_level >= KEY_WRITERS_LEVEL:
+        config = {"retention_ms": -1, "split_keys": "allow"}
+        context.own_topics[ALLOWING] = {"partitions": 2, "config": config}
 
 
 def begin(context: RunContext) -> None:
@@ -39,6 +48,8 @@ class SdkWriter(Writing):
     def __init__(self, context: RunContext, name: str, answers: Answers) -> None:
         super().__init__(context, name)
         self._answers = answers
+        are_old = context.world.image.feature_level < KEY_WRITERS_LEVEL
+        self._unguarded = set(TOPICS) if are_old else {ALLOWING}
 
     async def once(self, client: Client) -> None:
         topic = list(TOPICS)[int(self.model.now() / TURN_SECONDS) % len(TOPICS)]
@@ -64,6 +75,10 @@ class SdkWriter(Writing):
             await producer.send(topic, value, key=key, timeout=ANSWER_SECONDS)
 
     def _note(self, anomaly: str, topic: str) -> None:
+        if topic in self._unguarded:
+            if anomaly == "locked-out":
+                raise Anomaly(anomaly, f"{topic} has rejected {self.name}, but is open to both kinds")
+            return
         self._answers[anomaly, topic].add(self.name)
         if len(self._answers[anomaly, topic]) > 1:
             raise Anomaly(anomaly, f"{topic} has given both kinds of writers the same answer")
