@@ -8,7 +8,6 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -219,9 +218,6 @@ func (j *Job) Signal(ctx context.Context, name string, value any) (counts bool, 
 	if err == nil && told.Answer != "signalled" {
 		err = told.unexpected()
 	}
-	if err == nil && told.LegacyCall != nil {
-		err = j.tasks.checkNoEarlierWorkers(ctx)
-	}
 	return told.Counts && err == nil, err
 }
 
@@ -286,33 +282,6 @@ func encodeValue(what string, value any) (json.RawMessage, error) {
 		return nil, errorf(ErrRecordTooLarge, reason, what, len(encoded), argumentBytesMax)
 	}
 	return encoded, nil
-}
-
-// checkNoEarlierWorkers returns an error while workers of an earlier SDK run. They do not see the signals that
-// only a job's owner has, and this client does not copy a signal for them (rule J9).
-func (t *Tasks) checkNoEarlierWorkers(ctx context.Context) error {
-	const goneAfter = 2 * time.Minute
-	value, _, err := t.producer.client.readKey(ctx, t.prefix+"state", "deploys", nil)
-	if err != nil || len(value) == 0 {
-		return err
-	}
-	var deploys struct {
-		Releases map[string]struct {
-			Speakers map[string]int64 `json:"speakers"`
-		} `json:"releases"`
-	}
-	if err := json.Unmarshal(value, &deploys); err != nil {
-		return errorf(ErrUnsupportedFormat, "the list of releases cannot be read").because(err)
-	}
-	for name, release := range deploys.Releases {
-		for _, heardMs := range release.Speakers {
-			if !strings.HasPrefix(name, "s-") && time.Since(time.UnixMilli(heardMs)) < goneAfter {
-				const reason = "the signal is stored, but workers of an older millpond may miss it; upgrade them"
-				return errorf(ErrUnsupportedFormat, reason)
-			}
-		}
-	}
-	return nil
 }
 
 // askAbout sends a command for a job that its owner may not know. It then brings the job's message along.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"os/exec"
 	"syscall"
 	"testing"
@@ -255,15 +254,6 @@ func TestJobsThatNoWorkerTakes(t *testing.T) {
 	purged := must(tasks.Enqueue(s.ctx, "idle", nil))
 	s.python("client.admin.purge('" + queue + "', '" + queue + "')")
 	equal(s.T, must(purged.Retry(s.ctx)), JobQueued)
-
-	// A worker of an earlier SDK would run a plain job without its signal.
-	plain := must(tasks.Enqueue(s.ctx, "idle", nil))
-	equal(s.T, must(plain.Signal(s.ctx, "first", nil)), true)
-	s.python(
-		fmt.Sprintf(`deploys = b'{"releases": {"old": {"speakers": {"w": %d}}}}'`, time.Now().UnixMilli()),
-		"client.table('"+tasks.prefix+"state', lazy=True).set(b'deploys', deploys)",
-	)
-	s.is(errOf(plain.Signal(s.ctx, "second", nil)), ErrUnsupportedFormat)
 }
 
 func testRefusals(s *scene, tasks *Tasks) {

@@ -46,8 +46,6 @@ type answer struct {
 	// Mismatch says why the "accepted" job will not do the call's work.
 	Mismatch string
 	Counts   bool // "signalled"
-	// LegacyCall is set if workers of an earlier SDK can run the signalled job.
-	LegacyCall json.RawMessage `json:"released_call"`
 
 	Code, Message string                     // "refused"
 	Facts         map[string]json.RawMessage // "refused"

@@ -231,7 +231,7 @@ SANS_IO: Final = (
     "millpond.cli.history",
     "millpond._jobs",
     "millpond.tasks._rules",
-    "millpond.tasks._legacy",
+    "millpond.tasks._unowned_format",
     "millpond_broker.core",
 )
 WITH_IO: Final = ("millpond._jobs.host",)

@@ -1,8 +1,7 @@
 """Orders with steps, while workers, signalling callers and brokers are killed, and a release adds and
 reorders steps: `python -m tests.chaos.orders --orders 1000`.
 
-With `--restore`, a backup is made under load, and later replaces the cluster. With `--legacy`, all programs
-begin on the legacy release, and are upgraded one by one.
+With `--restore`, a backup is made under load, and later replaces the cluster.
 
 Each process appends what it does to one file, whose order the judge takes for the order of time.
 """
@@ -31,8 +30,6 @@ STEPS = {"old": ("charge", "reserve"), "new": ("check", "reserve", "charge")}
 END_SECONDS = 900
 BACKING_UP, RESTORED = ["cluster", "-", "backup"], ["cluster", "-", "restored"]
 PROGRAMS = ("worker 0", "caller 0", "worker 1", "caller 1")
-UPGRADED_IN_ROUND = dict(zip(PROGRAMS, (0, 1, 2, 2), strict=True))
-"""With `--legacy`: from which round of kills on each program starts with today's millpond."""
 
 
 def note(*words):
@@ -125,30 +122,22 @@ class Run:
         self._start_cluster()
         stack.callback(app.close)
         stack.callback(self._kill_programs)
-        if options.legacy:
-            from tests.support.history import LEGACY, SOURCES, extract_source  # noqa: PLC0415 - not for programs
-
-            extract_source(LEGACY, self._directory)
-            self._legacy_path = os.pathsep.join(str(self._directory / source) for source in SOURCES)
 
     def _start_cluster(self):
         self._cluster = self._stack.enter_context(LocalCluster(brokers=3))
         os.environ["MILLPOND_BOOTSTRAP"] = self._cluster.bootstrap
 
-    def _spawn(self, *words, is_legacy):
+    def _spawn(self, *words):
         is_new = 3 * sum(it[0] == "signalled" for it in notes()) > self._count
         variables = os.environ | {"RELEASE": "new" if is_new else "old"}
-        if is_legacy:
-            variables["PYTHONPATH"] = self._legacy_path
         return subprocess.Popen([sys.executable, "-m", *words], env=variables, stderr=subprocess.DEVNULL)
 
-    def _start(self, name, round_):
+    def _start(self, name):
         kind, number = name.split()
         words = ["millpond", "tasks", "run", "tests.chaos.orders:app", "--log-level", "error"]
         if kind == "caller":
             words = ["tests.chaos.orders", "--orders", str(self._count), "--approve", number]
-        is_legacy = self._options.legacy and round_ < UPGRADED_IN_ROUND[name]
-        self._processes[name] = self._spawn(*words, is_legacy=is_legacy)
+        self._processes[name] = self._spawn(*words)
 
     def _kill_programs(self):
         for process in self._processes.values():
@@ -159,12 +148,12 @@ class Run:
         return len({it[1] for it in notes() if it[2] == "confirm"}) == self._count
 
     def _await_work(self):
-        """A kill has to hit processes at work. They may have none if a legacy caller was refused."""
-        first, latest = len(notes()), time.monotonic() + (5 if self._options.legacy else 30)
+        """A kill has to hit processes at work."""
+        first, latest = len(notes()), time.monotonic() + 30
         while len(notes()) < first + self._count and time.monotonic() < latest and not self._is_over():
             time.sleep(self._draw.uniform(0.2, 1))
 
-    def _kill(self, victim, round_):
+    def _kill(self, victim):
         self._kills[victim.split()[0]] += 1
         if victim == "broker":
             self._cluster.kill(broker := self._draw.randrange(3))
@@ -172,9 +161,9 @@ class Run:
         else:
             self._processes[victim].kill()
             self._processes[victim].wait()
-            self._start(victim, round_)
+            self._start(victim)
 
-    def _back_up_and_restore(self, round_):
+    def _back_up_and_restore(self):
         def run(command):
             words = [sys.executable, "-m", "millpond", command, str(self._directory / "backup")]
             subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
@@ -189,29 +178,24 @@ class Run:
         note(*RESTORED)
         self._kills["cluster"] += 1
         for name in PROGRAMS:
-            self._start(name, round_)
+            self._start(name)
 
     def _enqueue(self):
-        """With `--legacy`, today's millpond makes only every fourth order."""
-        if self._options.legacy:
-            old = self._spawn("tests.chaos.orders", "--orders", str(self._count), "--enqueue", is_legacy=True)
-            assert old.wait(END_SECONDS) == 0
         enqueue(range(self._count))
         app.close()  # a restore changes the cluster
 
     def prove(self):
         self._enqueue()
         for name in PROGRAMS:
-            self._start(name, -1)
+            self._start(name)
         until = time.monotonic() + END_SECONDS
         for round_ in count():
             for turn, victim in enumerate(self._draw.sample([*PROGRAMS, "broker"], 5)):
                 self._await_work()
                 if self._options.restore and (round_, turn) == (0, 4):
-                    self._back_up_and_restore(round_)
-                self._kill(victim, round_)
-            is_upgraded = not self._options.legacy or round_ >= max(UPGRADED_IN_ROUND.values())
-            if (self._is_over() and is_upgraded) or time.monotonic() >= until:
+                    self._back_up_and_restore()
+                self._kill(victim)
+            if self._is_over() or time.monotonic() >= until:
                 break
 
         results = [app.job(f"order-{at}").result(120) for at in range(self._count)]
@@ -231,14 +215,10 @@ def main():
     parser.add_argument("--orders", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--restore", action="store_true", help="replace the cluster by a backup of it")
-    parser.add_argument("--legacy", action="store_true", help="begin with the legacy release")
     parser.add_argument("--approve", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--enqueue", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.approve is not None:
         return approve(range(options.approve, options.orders, 2))
-    if options.enqueue:
-        return enqueue(at for at in range(options.orders) if at % 4)
     with ExitStack() as stack:
         found = Run(stack, options).prove()
     print(*found[:20] or ["no stored step ran again, and no acknowledged signal was lost"], sep="\n")

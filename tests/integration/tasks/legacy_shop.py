@@ -6,9 +6,8 @@ import asyncio
 import json
 import os
 import sys
-from contextlib import suppress
 
-from millpond.errors import Forbidden, InvalidRequest
+from millpond.errors import Forbidden
 from millpond.tasks import App, current
 
 WAITING = ("signalled", "sleeping", "parent")
@@ -23,10 +22,6 @@ def declare(app, charge):
             current().sleep("nap", 3)
         elif name == "parent":
             current().call("ship", ship.later())
-        elif name == "running":
-            print('"running"', flush=True)
-            sys.stdin.readline()
-            current().wait("go", timeout=0)
         elif name == "signalled":
             current().wait("go")
         return name
@@ -48,21 +43,12 @@ async def leave_jobs(app, order):
     await order.using(id="queued").aenqueue("queued")
 
 
-async def run_one_job(app, order):
-    """Return the result of a job whose body waits for a line of input."""
-    job = await order.using(id="running").aenqueue("running")
-    async with app.running(queues=["default"]):
-        return await job.aresult(30)
-
-
-def meddle(job):
-    """Return the job's state before and after this SDK has tried to signal and to cancel it."""
-    before = job.info().state
-    with suppress(Forbidden, InvalidRequest):
-        job.signal("go")
-    with suppress(Forbidden):
-        job.cancel()
-    return before, job.info().state
+def cancel(job):
+    """Return the job's new state, or the code of the error."""
+    try:
+        return job.cancel()
+    except Forbidden as error:
+        return error.code.name
 
 
 if __name__ == "__main__":
@@ -72,11 +58,9 @@ if __name__ == "__main__":
     if action == "leave":
         asyncio.run(leave_jobs(shop, task))
         outcome = charged
-    elif action == "work":
-        outcome = asyncio.run(run_one_job(shop, task))
     elif action == "look":
         outcome = shop.job("queued").info().state
     else:
-        outcome = [meddle(shop.job(it)) for it in ALL]
+        outcome = [cancel(shop.job(it)) for it in ALL]
     print(json.dumps(outcome), flush=True)
     os._exit(0)

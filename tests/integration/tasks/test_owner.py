@@ -142,18 +142,6 @@ def legacy(start_legacy):
     return lambda action: outcome_of(start_legacy(action))
 
 
-def test_a_legacy_worker_stores_the_end_of_a_job_that_was_signalled_meanwhile(
-    start_legacy, name, millpond_cluster
-):
-    """Rule J9."""
-    worker = start_legacy("work")
-    assert worker.stdout.readline() == '"running"\n'
-    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
-        assert app.job("running").signal("go")
-        assert outcome_of(worker) == "running"
-        assert {step.name for step in app.job("running").info().steps} == {"charge", "go"}
-
-
 def test_jobs_of_the_legacy_sdk_go_on_and_no_stored_step_runs_again(legacy, name, millpond_cluster):
     """Rule J9."""
     charged = legacy("leave")
@@ -189,7 +177,7 @@ async def repair_messages_of(app, bootstrap):
     return len(scheduled) + queue.ready + queue.leased
 
 
-def test_the_legacy_sdk_neither_harms_nor_misreports_an_owned_job(legacy, name, millpond_cluster):
+def test_the_legacy_sdk_is_told_to_upgrade_and_does_not_harm_an_owned_job(legacy, name, millpond_cluster):
     """Rule J9."""
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
         order = legacy_shop.declare(app, str)
@@ -202,9 +190,11 @@ def test_the_legacy_sdk_neither_harms_nor_misreports_an_owned_job(legacy, name, 
             block_until(lambda: signalled.info().state == parent.info().state == "scheduled")
         queued = order.using(id="queued").enqueue("queued")
 
-        states = [job.info().state for job in (signalled, done, parent, delayed, queued)]
-        after_signal = ["queued", "done", "queued", "scheduled", "queued"]  # the jobs that wait get a pass
-        assert legacy("meddle") == [list(pair) for pair in zip(states, after_signal, strict=True)]
+        jobs = (signalled, done, parent, delayed, queued)
+        states = [job.info().state for job in jobs]
+        assert legacy("cancel") == ["FORBIDDEN", "done", "FORBIDDEN", "FORBIDDEN", "FORBIDDEN"]
+        assert [job.info().state for job in jobs] == states
+        assert signalled.signal("go")
         with working(app):
             block_until(lambda: not asyncio.run(repair_messages_of(name, millpond_cluster.bootstrap)))
             assert delayed.info().state == "scheduled"

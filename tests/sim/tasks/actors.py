@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from millpond.errors import Forbidden, InvalidRequest, OperationTimeout, UnknownJob
+from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
 from millpond.tasks._rules import batches as todays_batches
 from millpond.tasks._rules import schedules
 from millpond.tasks._rules.port import Repeated
 from millpond.tasks.task import declaration_of
-from tests.sim.tasks.judge import IDS, Broken, require, storing_outcome
+from tests.sim.tasks.judge import IDS, Broken, require
 from tests.sim.tasks.programs import LEVEL_10, app_of, rules_of
 from tests.sim.tasks.world import Process, Sleep
 
@@ -24,8 +24,6 @@ class Program(Process):
         self.judge, self.release, self.is_earlier, self.random = judge, release, is_earlier, world.random
         self.app, self.rules = app_of(release), rules_of(earlier)
         self.jobs = self.rules.jobs.Jobs(self)
-        self.errors = (OperationTimeout, Forbidden) if earlier else (OperationTimeout,)
-        """Owners refuse a legacy SDK's writes to their jobs."""
 
 
 class Worker(Program):
@@ -54,13 +52,13 @@ class Worker(Program):
                 )
                 await self.judge.declared(self, began_ms)
                 is_start = False
-            except self.errors:
+            except OperationTimeout:
                 is_start = True
             await Sleep(15_000)
             if not self.declares:
                 return
         if own:
-            with suppress(*self.errors):
+            with suppress(OperationTimeout):
                 await own.leave()
         self.die()
 
@@ -79,11 +77,11 @@ class Worker(Program):
             ended = await self.rules.handling.attempt(
                 self.app, attempts, call, lease, run=run, report=None, now_ms=self.now_ms
             )
-        except self.errors:
+        except OperationTimeout:
             lease.release(1.0)
             return
         while ended is not None and lease.outcome is None:
-            with suppress(*self.errors), storing_outcome(lease):
+            with suppress(OperationTimeout):
                 await attempts.finish([ended])
                 assert lease.outcome is not None, "a finished attempt has left its message unsettled"
             await Sleep(0 if lease.outcome else 1000)
@@ -106,7 +104,7 @@ class Caller(Program):
     """Each makes one call."""
 
     async def act(self, what):
-        with suppress(*self.errors):
+        with suppress(OperationTimeout):
             await getattr(self, what)()
             self.world.counts[what] += 1
 
@@ -160,7 +158,7 @@ class Caller(Program):
         deleted = []
 
         async def once(relay):
-            with suppress(*self.errors):
+            with suppress(OperationTimeout):
                 await send(relay.jobs)
                 await relay.pause()
                 deleted.append(True)
@@ -198,13 +196,7 @@ class Caller(Program):
                 self.world.start(self._relay(partial(batches.relay_part, part=planned._replace(calls=part))))
             found = planned.calls if task != "unique" else None
         else:
-            try:
-                _, found = await batches.enqueue_batch(self.jobs, planned)
-            except InvalidRequest:
-                record = await todays_batches.find_batch(self, name)
-                if self.is_earlier and record.digest.startswith(todays_batches.GIVEN_UP):
-                    return  # it cannot revive the continuation
-                raise
+            _, found = await batches.enqueue_batch(self.jobs, planned)
         is_certain = found is not None and name != "unique"  # repeats may have found different jobs
         self.judge.enqueued_batch(
             planned.record.id, [it.id for it in found] if is_certain else None, collects=collects

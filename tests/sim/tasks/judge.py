@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from msgspec import json
 
 from millpond._jobs.status import JOB, decode_status
-from millpond.errors import Forbidden, InvalidArguments, UnknownJob, UnknownTask
+from millpond.errors import InvalidArguments, UnknownJob, UnknownTask
 from millpond.tasks._rules.deploys import GONE_MS
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import count_jobs, list_jobs
@@ -34,7 +34,6 @@ ONE_ATTEMPT = "a job without retries has one attempt"
 NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
 LISTS = "lists and counts have each job in the state that a look at it gives"
-STORED = "a legacy worker can store the outcome of each job that it has run"
 
 
 class Broken(Exception):
@@ -44,16 +43,6 @@ class Broken(Exception):
 def require(holds, invariant, *seen):
     if not holds:
         raise Broken(invariant, *seen)
-
-
-@contextmanager
-def storing_outcome(lease):
-    """A legacy worker repeats a refused write for ever, and stores no other result meanwhile."""
-    try:
-        yield
-    except Forbidden:
-        require(lease.outcome is not None, STORED, lease.message.sent.key)
-        raise
 
 
 class Judge:

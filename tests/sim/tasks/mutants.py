@@ -11,7 +11,6 @@ from millpond._jobs import identity
 from millpond._jobs.owner import (
     batches,
     finalizing,
-    legacy_writes,
     output,
     records,
     running,
@@ -112,12 +111,6 @@ STEP_MUTANTS = {
     ),
     "an accepted signal is replaced": Mutant(
         steps.ACCEPTED, running.signal, "not known.is_replaceable or ", ""
-    ),
-    "an owner refuses every legacy write": Mutant(
-        judge.STORED, legacy_writes._is_about_legacy_message, "return written.has_message", "return False"
-    ),
-    "a timeout ignores the signal of a legacy caller": Mutant(
-        steps.SIGNALS, Pass.time_out, "if earlier is not None and", "if False and"
     ),
     "a deadline needs a worker": Mutant(steps.DEADLINE, running.signal, "is_past_deadline or ", ""),
     "each pass makes new children": Mutant(

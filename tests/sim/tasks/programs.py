@@ -58,7 +58,7 @@ def rules_of(earlier):
     if not earlier:
         elsewhere = {
             "call": "millpond._jobs",
-            "members": "millpond.tasks._legacy",
+            "members": "millpond.tasks._unowned_format",
             "handling": "millpond.tasks",
         }
         packages = dict.fromkeys(names, "millpond.tasks._rules") | elsewhere

@@ -24,16 +24,24 @@ class Run:
     def __init__(self, world):
         self.world, self.random, self.judge = world, world.random, Judge(world)
         self.earlier = self.random.choice([None, None, None, LEVEL_10, LEVEL_11, LEVEL_11])
-        """The legacy millpond on which release "one" runs until the faults end, if any."""
+        """The legacy millpond on which all processes begin, if any. They are killed before today's start."""
+        self.legacy_processes = []
         self.judge.has_had_earlier = self.earlier is not None
         self.declares = self.random.random() < 0.35
         """Whether there are schedules. Runs without them are shorter, and have more calls."""
         self.acts = self.random.sample(ACTS, self.random.choice([1, 2, 3, 8])) + ["schedule"] * self.declares
         self.release, self.workers = "one", []
 
-    def _start(self, kind, release, *, may_be_earlier=True):
-        is_earlier = release == "one" and may_be_earlier
-        return kind(self.world, self.judge, release, earlier=self.earlier if is_earlier else None)
+    def _start(self, kind, release):
+        process = kind(self.world, self.judge, release, earlier=self.earlier)
+        if self.earlier:
+            self.legacy_processes.append(process)
+        return process
+
+    def _upgrade(self):
+        self.earlier = None
+        for process in self.legacy_processes:
+            process.die()
 
     async def hand_out(self):
         world = self.world
@@ -53,16 +61,14 @@ class Run:
             self.workers = [it for it in self.workers if not it.is_dead]
             for release, wanted in (
                 (self.release, 2 if self.world.fault_rate else 1),
-                ("images", self.declares),
+                ("images", self.declares and not self.earlier),
             ):
                 if sum(it.release == release and not it.is_stopping for it in self.workers) < wanted:
                     self.workers.append(worker := self._start(Worker, release))
                     if self.declares:
                         self.world.start(worker.live(), worker)
             for worker in self.workers:
-                is_outdated = worker.release not in (self.release, "images") or worker.is_earlier > bool(
-                    self.earlier
-                )
+                is_outdated = worker.release not in (self.release, "images")
                 if is_outdated and (self.random.random() < 0.3 or not self.world.fault_rate):
                     worker.is_stopping = True
                     if self.random.random() < 0.3 or not self.declares:
@@ -75,13 +81,11 @@ class Run:
             what, draw = self.random.choice(self.acts), self.random.random()
             what = "cancel_batch" if what == "batch" and draw > 0.85 else what
             what = "share_id" if what in ("enqueue", "store") and draw > 0.8 else what
-            caller = self._start(
-                Caller,
-                self.random.choice(["one", "two"]),
-                may_be_earlier=what in EARLIER_ACTS.get(self.earlier, ()),
-            )
+            if self.earlier and what not in EARLIER_ACTS[self.earlier]:
+                what = self.random.choice(EARLIER_ACTS[self.earlier])
+            caller = self._start(Caller, "one" if self.earlier else self.random.choice(["one", "two"]))
             world.start(caller.act(what), caller)
-            if draw < 0.1:
+            if draw < 0.1 and not self.earlier:
                 self.release = "two" if self.release == "one" else "one"
                 world.counts["deploys" if self.release == "two" else "rollbacks"] += 1
             elif draw < 0.2 and purges:
@@ -107,8 +111,12 @@ class Run:
         world, judge = self.world, self.judge
         for work in (self.supervise(), self.hand_out(), self.use()):
             world.start(work)
-        world.run(FAULTS_MS if self.declares else FAULTS_MS // 3)
-        world.fault_rate, self.earlier = 0, None
+        faults_ms = FAULTS_MS if self.declares else FAULTS_MS // 3
+        legacy_ms = self.random.randrange(faults_ms) if self.earlier else 0
+        world.run(legacy_ms)
+        self._upgrade()
+        world.run(faults_ms - legacy_ms)
+        world.fault_rate = 0
         world.run(CALM_MS if self.declares else CALM_MS // 2)
         periodic = ["sweep", *(it for it in EVERY if it in app_of(self.release).tasks)]
         if self.declares:

@@ -1,7 +1,7 @@
 """Orders with steps, among deaths between any two calls of the backend, stalls, errors and deploys.
 
 The bodies drive the real `Pass`, as `tasks._steps` does, and all else is a worker's real code. In some runs,
-workers and callers begin with the legacy millpond, and are upgraded one by one.
+workers and callers begin with the legacy millpond, and are all killed before today's start.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from millpond._jobs.history import Entry, JobHistory, run_of
 from millpond._jobs.owner import steps as owner_steps
 from millpond._jobs.owner.records import load
 from millpond._jobs.status import JOB, decode_status
-from millpond.errors import Forbidden, InvalidRequest, OperationTimeout
+from millpond.errors import InvalidRequest, OperationTimeout
 from millpond.tasks import App
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Overtaken, Pass
 from millpond.tasks.app import apps
 from tests.sim.runner import Report
-from tests.sim.tasks.judge import Broken, require, storing_outcome
+from tests.sim.tasks.judge import Broken, require
 from tests.sim.tasks.programs import LEVEL_11, rules_of
 from tests.sim.tasks.world import Lease, Process, Sleep, World
 
@@ -77,20 +77,18 @@ class Run:
         """What the owner has stored, by run."""
         self.legacy_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
         self.has_legacy = self.legacy_until_ms > world.clock.now_ms
-        self.is_any_order = self.random.random() < 0.4
+        self.legacy_processes = []
 
-    def process(self, *, is_worker=False):
-        """In most runs, workers are upgraded before callers, as the manual says."""
+    def process(self):
         self.world.counts["processes"] += 1
         process = Process(self.world, f"p{self.world.counts['processes']}")
-        left_ms = self.legacy_until_ms - self.world.clock.now_ms
-        if is_worker or self.is_any_order:
-            process.is_legacy = self.random.randrange(10_000) < left_ms
-        else:
-            process.is_legacy = any(it.is_legacy and not it.is_dead for it in self.workers) or left_ms > 0
+        process.is_legacy = self.world.clock.now_ms < self.legacy_until_ms
+        if process.is_legacy:
+            self.legacy_processes.append(process)
+        while self.legacy_processes and not process.is_legacy:
+            self.legacy_processes.pop().die()
         process.rules = rules_of(LEVEL_11 if process.is_legacy else None)
         process.jobs = process.rules.jobs.Jobs(process)
-        process.errors = (OperationTimeout, Forbidden) if process.is_legacy else (OperationTimeout,)
         return process
 
     def history(self, call):
@@ -146,16 +144,11 @@ class Run:
     async def hand_out(self):
         world = self.world
         while True:
-            for worker in self.workers:
-                if worker.is_legacy and world.clock.now_ms > self.legacy_until_ms and not worker.is_dead:
-                    worker.die()
             self.workers = [it for it in self.workers if not it.is_dead]
             if world.fault_rate and self.random.random() < 0.05:
                 world.lose_a_message()
-            if sum(
-                it.is_awake for it in self.workers
-            ) < 2 or self.random.random() < 0.02 * self.has_legacy * bool(world.fault_rate):
-                self.workers.append(worker := self.process(is_worker=True))
+            while sum(it.is_awake for it in self.workers) < 2:
+                self.workers.append(worker := self.process())
                 worker.release = self.random.choice(RELEASES)
             while (message := world.port.take()) is not None:
                 if message.failures:  # no body fails here
@@ -178,11 +171,11 @@ class Run:
             ended = await worker.rules.handling.attempt(
                 self.app, attempts, call, lease, run=run, report=None, now_ms=worker.now_ms
             )
-        except worker.errors:
+        except OperationTimeout:
             lease.release(1.0)
             return
         while ended is not None and lease.outcome is None:
-            with suppress(*worker.errors), storing_outcome(lease):
+            with suppress(OperationTimeout):
                 await attempts.finish([ended])
             await Sleep(0 if lease.outcome else 1000)
 
@@ -210,7 +203,7 @@ class Run:
             if port.is_legacy:
                 await with_retries(partial(rules.finish, suspends=outcome.pause is not None))
                 return outcome._replace(has_steps=True)
-        except (Overtaken, port.rules.passes.Overtaken, Forbidden):
+        except (Overtaken, port.rules.passes.Overtaken):
             self.world.counts["overtaken"] += 1
             return AttemptOutcome("snooze")
         rules.end_failures()
@@ -316,7 +309,7 @@ class Run:
         answered = []
 
         async def once(caller):
-            with suppress(*caller.errors):
+            with suppress(OperationTimeout):
                 await work(caller.jobs, *given)
                 answered.append(True)
 

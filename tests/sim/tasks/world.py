@@ -10,12 +10,11 @@ from heapq import heappop, heappush
 from itertools import count
 from unittest.mock import patch
 
-from millpond._jobs.backend_types import ABSENT, Stored
+from millpond._jobs.backend_types import ABSENT
 from millpond._jobs.call import encode
 from millpond._jobs.owner import steps
-from millpond._jobs.owner.commands import Done, Overwrite, Refused, decode_client_command
-from millpond._jobs.status import JOB
-from millpond.errors import Forbidden, LeaseLost, OperationTimeout
+from millpond._jobs.owner.commands import decode_client_command
+from millpond.errors import LeaseLost, OperationTimeout
 from millpond.tasks._rules.port import Port, page_of
 from millpond.tasks.backends.memory import Clock, MemoryPort
 from tests.sim.tasks.owner import Owners, Sleep
@@ -191,20 +190,9 @@ class Process:
         raise OperationTimeout(what="a read", timeout=30)
 
     def _put(self, write):
-        owner = self.world.port.owner
-        keys, version = owner.keys, owner.keys.version
-        try:
-            keys.put(write)
-        except Forbidden:  # as a leader does, ask the owner
-            command = Overwrite(write.key.removeprefix(JOB), write.value, write.if_version)
-            if write.if_version != keys.get(write.key).version or isinstance(
-                answer := owner.decide(command), Refused
-            ):
-                raise
-            if not isinstance(answer, Done):
-                return keys.get(write.key)
-            self.world.counts["legacy writes that an owner took"] += 1
-            return Stored(write.value, write.if_version)
+        keys = self.world.port.owner.keys
+        version = keys.version
+        keys.put(write)
         if keys.version != version:
             self.world.watch(write.key, write.value)
         return keys.get(write.key)

@@ -1,6 +1,6 @@
 """Passes a client's commands to the owner of their partition, with the client's rights (rule J8).
 
-Commands that owners send to each other are refused here. `overwrite` is for the writes of legacy SDKs.
+Commands that owners send to each other are refused here.
 """
 
 from __future__ import annotations
@@ -14,18 +14,13 @@ from millpond._jobs.owner.change import Right as Right  # noqa: PLC0414 - `Calle
 from millpond._jobs.owner.commands import (
     Answer,
     Described,
-    Done,
     Finish,
     Later,
-    Overwrite,
     Reading,
-    Refused,
     decode_client_command,
 )
-from millpond._jobs.status import JOB
 from millpond.wire.errors import InvalidRequest, MillpondError
-from millpond.wire.jobs import owned_job_error
-from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
+from millpond.wire.keys import KeyOutcome, KeyResult
 from millpond_broker.jobs.leader import PartitionJobs
 
 
@@ -76,31 +71,6 @@ def _report_finish(
     if isinstance(answer, Described):
         jobs.on_finish(command)
     done(answer)
-
-
-def overwrite(
-    jobs: PartitionJobs, call_id: int, write: KeyWrite, deliver: Callable[[KeyResult], None]
-) -> None:
-    """Decide a legacy SDK's conditional write to a protected key, and deliver its result (rule J9)."""
-    key = write.key.decode(errors="replace")
-    version = write.if_version or 0
-
-    def done(answer: Answer | MillpondError) -> None:
-        if isinstance(answer, Done):
-            # The owner has stored a value that differs from the writer's. The writer gets the former version,
-            # so that its next conditional write conflicts and it reads the owner's value.
-            deliver(KeyResult(call_id, KeyOutcome.WRITTEN, version))
-        elif isinstance(answer, Refused):
-            deliver(KeyResult(call_id, KeyOutcome.FAILED, error=owned_job_error()))
-        elif isinstance(answer, MillpondError):
-            deliver(KeyResult(call_id, KeyOutcome.FAILED, error=answer))
-        else:  # the record has changed meanwhile, or the owner has to ask the queue first
-            deliver(KeyResult(call_id, KeyOutcome.AGAIN))
-
-    if write.value is None or not key.startswith(JOB):
-        done(Refused.of(owned_job_error()))
-    else:
-        jobs.owner.submit(Overwrite(key.removeprefix(JOB), write.value, version), done)
 
 
 def _require(jobs: PartitionJobs, caller: Caller | None, right: Right, call: TaskCall) -> None:

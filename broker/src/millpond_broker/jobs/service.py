@@ -25,7 +25,6 @@ from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues.administration import State
-from millpond_broker.jobs.commands import overwrite
 from millpond_broker.jobs.lanes import Lanes
 from millpond_broker.jobs.leader import PartitionJobs
 from millpond_broker.jobs.outcomes import AttemptWatcher
@@ -159,7 +158,6 @@ class JobOwners:
             on_finish=partial(self.attempts.note_finish, keys.partition.topic_id),
         )
         keys.on_written = partial(self.attempts.note_writes, keys.partition.topic_id)
-        keys.overwriter = partial(overwrite, jobs)
         if not (jobs.only_reads or is_idle(self._clock)):
             jobs.owner.start_timers()
 

@@ -19,7 +19,6 @@ from typing import Final, Protocol
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterReadOnly,
-    Forbidden,
     MillpondError,
     Outcome,
     ProducerFenced,
@@ -69,12 +68,6 @@ class Client(Protocol):
 
     def unpark(self, read: Read) -> None:
         """Stop counting a read that has waited."""
-
-
-Overwriter = Callable[[int, KeyWrite, Callable[[KeyResult], None]], None]
-"""Lets the owner of jobs decide a write to a protected key. It takes the write's id, the write, and the
-function that gets the result.
-"""
 
 
 class Read:
@@ -138,8 +131,6 @@ class PartitionKeys:
         self, partition: Partition, index: KeyIndex, clock: ClusterClock, arrivals: Arrivals, has_work: Wake
     ) -> None:
         """`has_work`: called when `work` can go on after a wait for the disk."""
-        self.overwriter: Overwriter | None = None
-        """Set while the partition has an owner of jobs (rule J9)."""
         self.on_written: Callable[[Sequence[KeyWrite]], None] | None = None
         """If set, it gets the writes of clients that were appended."""
         self.unfinished_jobs: Collection[int] = ()
@@ -473,7 +464,6 @@ class PartitionKeys:
             if self.on_written is not None:
                 self.on_written(accepted)
         end = log.log_end if runs else self._end_of(results)
-        results = [it for it in results if not self._passes_to_owner(client, it, writes[it.id - first_id])]
         self._hold(client, results, end, arrived_at)
         if self.index.changed:
             self._retry_changed()  # now, so that the commit answers the waiting readers too
@@ -484,17 +474,6 @@ class PartitionKeys:
             self.latest[version] = value
             if len(self.latest) > (_LATEST_JOBS if self._is_state_of_app else 1):
                 del self.latest[next(iter(self.latest))]
-
-    def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
-        """Let the owner of jobs decide a conditional write that was refused because its key is protected
-        (rule J9). Return whether the write was passed to the owner.
-        """
-        if self.overwriter is None or not isinstance(result.error, Forbidden):
-            return False
-        if write.if_version != self.index.entries.get(digest_of(write.key))[0]:
-            return False
-        self.overwriter(result.id, write, lambda decided: client.deliver(self, [decided]))
-        return True
 
     def resolve(self, client: Client, first_id: int, its: Round, count: int) -> None:
         """End a round whose results were lost, and report them (rule K4). This needs no index."""

@@ -20,7 +20,6 @@ from millpond._streams.message_writer import Messages
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.fair import is_fair_option
-from millpond.wire.jobs import NO_MESSAGE
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import Range
 from millpond.wire.records.batch import encode_batch
@@ -191,8 +190,6 @@ class QueueService:
         if seconds := read_wait_seconds():
             await asyncio.sleep(seconds)
         queues = self._broker.queues()
-        if request.key == NO_MESSAGE.encode():
-            raise InvalidRequest(reason="this job waits at its owner, and has no message")
         leader_epoch = queues.leader_epoch(_queue_of(request))
         found = await queues.find(_queue_of(request), request.key)
         if found is None:

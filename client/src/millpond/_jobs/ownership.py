@@ -152,8 +152,6 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """The job that the waiting debounced call has got after this job's end."""
     has_legacy_steps: bool = field(default=False, name="has_released_steps")
     """Whether a legacy SDK may have stored steps that are not imported yet (rule J9)."""
-    is_doubted: bool = False
-    """Whether a legacy reader has missed the job's message, so that the owner looks for it at once."""
     retries: int = 0
     """How often the job was retried by hand, or redriven."""
     round: int = 0

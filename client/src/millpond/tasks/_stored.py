@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from millpond.tasks._legacy.guards import enqueue_members
 from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, check_same_work, enqueue_batch, read_record, relay_part
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.originals import note_of
 from millpond.tasks._steps.sends import Once
+from millpond.tasks._unowned_format.guards import enqueue_members
 from millpond.tasks.deferral import Deferral, Deferred
 from millpond.tasks.job import UNNOTED, Job, job_of, note_send, once
 from millpond.tasks.task import Prepared, Task

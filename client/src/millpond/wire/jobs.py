@@ -1,7 +1,7 @@
 """The names, marks and feature levels that clients and brokers share for the jobs of tasks (rules J1 to J15).
 
 A job's *owner* is the leader of the partition that has the job's record, in its app's state topic. *Legacy*
-means a version of the SDK from before owners, which still has to work beside this one.
+means a version of the SDK from before owners. What it has stored still counts (rule J9).
 """
 
 from __future__ import annotations
@@ -28,9 +28,7 @@ leader refuses that, and the worker gives the message back (rule J9).
 """
 
 NO_MESSAGE: Final = "millpond-no-message"
-"""The token of a job that has no message now. A search for this key is refused, because the legacy Go
-client would take "not found" for an expired job (rule J9).
-"""
+"""The token of a job that has no message now."""
 
 FAILED_MS: Final = 30 * 86_400_000
 """How long a job that has not succeeded is remembered: as long as its dead letter, or a late message, may
@@ -81,9 +79,7 @@ def mark_in(header: bytes) -> Mark | None:
 
 
 def owned_job_error() -> Forbidden:
-    """Return the refusal of a write to a job that has an owner. A legacy reader that gets Forbidden still
-    reports the job's state, and leaves the writing to others.
-    """
+    """Return the refusal of a write to a job that has an owner, which only a legacy SDK attempts."""
     resource = "this job, which a newer millpond has taken over; upgrade this program"
     return Forbidden(principal="an older millpond", operation="change", resource=resource)
 

@@ -6,26 +6,21 @@ import pytest
 from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Put
-from millpond._jobs.call import Member, Options, TaskInfo, call_of, encode
-from millpond._jobs.history import Entry
+from millpond._jobs.call import Options, TaskInfo, call_of, encode
+from millpond._jobs.history import Entry, run_of
 from millpond._jobs.outcomes import ReportedOutcome
 from millpond._jobs.owner import steps
-from millpond._jobs.owner.batches import SILENT_MS
 from millpond._jobs.owner.change import Change, Write
-from millpond._jobs.owner.commands import Begin, Delivery, Finish, Hold, Sighting, Unknown, Watch
-from millpond._jobs.owner.effects import Find, Send, message_name
+from millpond._jobs.owner.commands import Begin, Delivery, Finish, Sighting
+from millpond._jobs.owner.effects import Find, message_name
 from millpond._jobs.owner.machine import Performed, Searched, decide
-from millpond._jobs.owner.unique import UniqueKey
-from millpond._jobs.ownership import Watcher
-from millpond._jobs.status import JOB, Status, put_of
+from millpond._jobs.status import JOB
 from millpond.errors import InvalidRequest, TooManyKeys
-from millpond.tasks._legacy import histories
-from millpond.tasks._legacy.guards import Guards
-from millpond.tasks._rules.batches import change_record, enqueue_batch, plan, read_record
+from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.owner_client import ask, read_history
+from millpond.tasks._rules.owner_client import ask
+from millpond.tasks._unowned_format import histories
 from millpond.tasks.backends.memory import Clock, MemoryPort
-from tests.sim.tasks.programs import LEVEL_11, rules_of
 
 
 @pytest.fixture
@@ -44,17 +39,6 @@ async def test_a_purged_job_does_not_stand_for_the_next_call_with_its_key(jobs):
     jobs.port.take().ack()
     assert await jobs.enqueue(new_call(jobs, "second", "key"), is_named=False) == ("second", True)
     assert (await jobs.read("first")).phase == "expired"
-
-
-async def test_a_legacy_worker_can_store_the_end_of_a_job_that_a_call_has_found(jobs):
-    """Rule J9."""
-    port, call = jobs.port, replace(new_call(jobs, "old", "key"), token="token")
-    running = Status(call, has_begun=True)
-    await jobs.send([call])
-    stored, _ = await port.put([put_of(running, 0, 0), Put("unique:key", encode(UniqueKey(call)), 0)])
-    assert await jobs.enqueue(new_call(jobs, "new", "key"), is_named=False) == ("old", False)
-    await port.put([put_of(running.ended("done", port.now_ms()), stored.version, port.now_ms())])
-    assert (await jobs.read("old")).phase == "done"
 
 
 @pytest.mark.parametrize(
@@ -121,17 +105,9 @@ async def test_a_job_that_is_done_frees_its_key_with_one_write_of_its_record(job
 
 
 async def store_legacy(jobs, call, *entries):
-    """Append a chunk to a job's history, as a legacy SDK does."""
-    await histories._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a legacy pass"})
-
-
-async def test_a_signal_is_too_late_after_a_timeout_that_a_legacy_pass_has_stored(jobs):
-    """Rule J9."""
-    await jobs.send([call := new_call(jobs, "job")])
-    await store_legacy(jobs, call, Entry("veto", "timed_out", 1, "signal"))
-    with pytest.raises(InvalidRequest, match="too late"):
-        await jobs.signal("job", name="veto", value=b"1")
-    assert not (await read_history(jobs.port, call)).signals
+    """Store the first chunk of a job's history, as a legacy SDK does."""
+    chunk = encode({"entries": entries, "writer": "a legacy pass"})
+    await jobs.port.put([Put(histories._chunk_key(run_of(call), 0), chunk, 0)])
 
 
 async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_signalled_job(jobs):
@@ -142,26 +118,3 @@ async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_sig
     await store_legacy(jobs, call, Entry("charge", "done", 1))
     assert await jobs.cancel("job") == "cancelled"
     assert (await jobs.retry("job")).status.owned.has_legacy_steps
-
-
-async def test_a_legacy_caller_is_refused_a_batch_whose_continuation_was_given_up(jobs):
-    """It could not revive the continuation, and would report the batch as enqueued (rule J9)."""
-    port, legacy = jobs.port, rules_of(LEVEL_11)
-
-    def planned(plan):
-        calls, then = [new_call(jobs, "member")], new_call(jobs, "then")
-        return plan(calls, then, name="nightly", collects=False, token=port.new_id(), now_ms=port.now_ms())
-
-    record, _, then = planned(plan)
-    await change_record(port, record, replace)
-    await ask(port, Hold(then.id, then, jobs.request(), record.enqueued_ms, False, is_first=True))
-    port.clock.now_ms += 2 * SILENT_MS
-    watch = Watch("member", Watcher(then.id, Member(then.id, 0, 1)), record.enqueued_ms)
-    port.owner.decide(Performed(JOB + then.id, Send((watch,)), Unknown()))
-    assert not await Guards(jobs, print).revives(await jobs.read(then.id))
-
-    with pytest.raises(InvalidRequest, match="enqueued in part"):
-        await legacy.batches.enqueue_batch(legacy.jobs.Jobs(port), planned(legacy.batches.plan))
-    await enqueue_batch(jobs, planned(plan))
-    assert (await jobs.read(then.id)).phase == "held"
-    assert (await read_record(port, then.id)).digest == record.digest

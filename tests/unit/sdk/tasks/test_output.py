@@ -10,12 +10,9 @@ from itertools import count
 
 import pytest
 from msgspec import Raw
-from msgspec.structs import replace
 
-from millpond._jobs.call import encode
 from millpond._jobs.owner import output as owners_output
-from millpond._jobs.owner.commands import Delivery, Emit, Overtaken, Overwrite
-from millpond._jobs.status import decode_status
+from millpond._jobs.owner.commands import Delivery, Emit, Overtaken
 from millpond.errors import (
     InvalidRecord,
     InvalidRequest,
@@ -389,20 +386,6 @@ def test_a_cancelled_job_keeps_its_items_and_adds_those_of_its_undoing(app, mill
     output = job.output()
     assert stream_of(output) == ["heading", "booked", "cancelled", "refunded"]
     assert output.state == "cancelled"
-
-
-def test_the_result_of_a_legacy_worker_withdraws_an_earlier_attempt(app, millpond_tasks):
-    @app.task(retries=[100])
-    def answer() -> None:
-        emit("wrong")
-        raise OSError
-
-    job = answer.enqueue()
-    millpond_tasks.drain()
-    stored = app.session.port.stored(f"job:{job.id}")
-    done = replace(decode_status(stored.value), phase="done", owned=None, finished_ms=app.session.now_ms())
-    app.session.port.owner.ask(Overwrite(job.id, encode(done), stored.version))
-    assert stream_of(job.output()) == ["wrong", RESTART]
 
 
 def test_a_job_that_finds_no_space_for_its_output_says_so_and_goes_on_later(app, monkeypatch, caplog):

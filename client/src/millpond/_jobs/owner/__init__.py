@@ -9,7 +9,7 @@ a `Change`, and returns the answer. What has to happen elsewhere follows from th
 - `steps` and `channels` keep a job's history, and `batches` counts the jobs that it waits for.
 - `output` keeps what a job emits.
 - `records` has the transitions that these share. Its functions return a new `Status`; only `save` writes.
-- `catalog` lists jobs, and `legacy_writes` decides the writes of legacy SDKs.
+- `catalog` lists jobs.
 
 Brokers and directories run this code in `_jobs.host`, and the test fixture in
 `tasks.backends._memory_owner`.

@@ -320,10 +320,6 @@ class Import(_Command, frozen=True):
     """The generation of the legacy history. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
     """With the entry of a retry from a step: the steps that it drops."""
-    wakes: int | None = None
-    """With `is_last`: the job's `Page.wakes` before the legacy history was read. If the job has more now,
-    a legacy caller may have added a signal since, and the history has to be read again.
-    """
 
 
 class Wake(_Command, frozen=True):
@@ -333,13 +329,6 @@ class Wake(_Command, frozen=True):
     """Whether the job is such a continuation."""
     checks: bool = False
     """With `ends_batch`: do not start the continuation, but count its members from now on."""
-
-
-class Overwrite(_Command, frozen=True):
-    """Decide a legacy SDK's write to a protected record that has this version. Only the leader sends it."""
-
-    value: bytes
-    version: int
 
 
 # --- between owners -------------------------------------------------------------------------------------
@@ -412,7 +401,7 @@ Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJ
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
 OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish | HandOver
 OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
-Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
+Command: TypeAlias = OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 
 
 # --- answers --------------------------------------------------------------------------------------------
@@ -467,8 +456,6 @@ class Accepted(_Answer, frozen=True):
 
     job: str
     is_new: bool = False
-    edit_ms: int = 0
-    """If the call is a debounced one that has to wait for this job's end: the call's time."""
     mismatch: str = ""
     """Why the job with the call's id will not do the call's work; see `identity.mismatch_of`."""
 
@@ -485,9 +472,6 @@ class Signalled(_Answer, frozen=True):
     """The signal is stored. It does not count if a wait has accepted an earlier one with another value."""
 
     counts: bool
-    legacy_call: TaskCall | None = field(default=None, name="released_call")
-    """The job's call without its arguments, if its message is one that legacy SDKs run and redrive."""
-    is_new: bool = False
 
 
 class Page(_Answer, frozen=True):

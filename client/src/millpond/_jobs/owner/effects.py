@@ -111,8 +111,6 @@ def effects_of(change: Change, status: Status) -> tuple[list[Effect], int]:
 
     effects += owed_effects(status, owned)
     if not status.is_final:
-        if owned.is_doubted and status.has_message:
-            effects.append(Find(message_name(status), status.stamp))
         return effects, min(due_ms, timer_of(status, owned))
     # The edit comes last: it needs the unique key that the other effects free, or replaces this record.
     if status.has_waiting_edit and not effects:

@@ -20,7 +20,6 @@ from millpond._jobs.owner import (
     batches,
     catalog,
     finalizing,
-    legacy_writes,
     output,
     running,
     starting,
@@ -333,8 +332,6 @@ def _after_produce(change: Change, status: Status, outcome: Outcome) -> None:
 
 def _after_search(change: Change, status: Status, effect: Find, sighting: Sighting | None) -> None:
     """Bring a job in line with what its queue has said, unless the job has changed since (rule J7)."""
-    if owned_of(status).is_doubted:
-        status = save(change, with_owned(status, is_doubted=False))
     if status.is_final or status.stamp != effect.stamp:
         return
     if sighting is None and may_be_scheduled(status):  # the message is not lost, only not due yet
@@ -484,7 +481,6 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Watch: _watch,
     c.CountJobs: catalog.count_jobs,
     c.ListJobs: catalog.list_jobs,
-    c.Overwrite: legacy_writes.overwrite,
     Tick: _tick,
     Performed: _performed,
 }

@@ -367,9 +367,7 @@ def import_steps(change: Change, command: Import) -> Answer:
     if command.entries:
         status = _appended(change, status, command.entries, None)
     if status.owned is not None or status.has_steps:
-        has_missed_signal = command.wakes is not None and command.wakes != steps.head.wakes
-        is_complete = command.is_last and not has_missed_signal
-        has_steps_left = owned_of(status).has_legacy_steps and not is_complete
+        has_steps_left = owned_of(status).has_legacy_steps and not command.is_last
         status = with_owned(status, has_legacy_steps=has_steps_left)
         if status.is_final:
             # The imported history has to go with the job, and its children may have to be cancelled.
@@ -601,12 +599,11 @@ def signal(change: Change, command: Signal) -> Answer:
 
     steps = Steps.of(change, status)
     known = steps.signal(name)
-    legacy_call = _call_if_legacy_may_run(status)
     replaces = known is not None and known.state == "sent"
     if known is not None and replaces:
         is_same = known.digest == digest_of(value)
         if is_same or not known.is_replaceable or (status.is_final and status.phase != "failed"):
-            return Signalled(is_same, legacy_call)
+            return Signalled(is_same)
         change.require("send", status.call)
     elif status.is_final:
         return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
@@ -620,24 +617,12 @@ def signal(change: Change, command: Signal) -> Answer:
     change.partition.check_room()
     change.partition.check_space(len(value), "follow-ups")
 
-    steps.head.has_unshared_signal = True
     steps.append([Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape, tries=1)])
     steps.save()
     status = woken(change, _with_steps(status, command.trace))
     if status != stored:
         save(change, status)
-    return Signalled(True, legacy_call, is_new=True)
-
-
-def _call_if_legacy_may_run(status: Status) -> TaskCall | None:
-    """Return the job's call if a legacy worker, which would miss the owner's signals, may run
-    its message.
-    """
-    if not status.has_legacy_message or status.is_suspended:
-        return None
-    if status.phase not in ("open", "failed"):  # a failed job may be redriven
-        return None
-    return without_values(status).call
+    return Signalled(True)
 
 
 # --- finishing ------------------------------------------------------------------------------------------

@@ -381,7 +381,7 @@ def _debounce(change: Change, status: Status, call: TaskCall, request: Request) 
     )
     change.write(edit_key(known.id), encode(Edit(call, edit_request)))
     save(change, with_owned(status, edit_ms=call.enqueued_ms))
-    return replace(accepted, edit_ms=call.enqueued_ms)
+    return accepted
 
 
 def _replaced(change: Change, status: Status, call: TaskCall, request: Request) -> Status:

@@ -79,8 +79,6 @@ class Head(Struct, omit_defaults=True):
     size_bytes: int = 0
     signals: int = 0
     """How many signals the current run has got, including those that were replaced."""
-    has_unshared_signal: bool = False
-    """Whether the job has a signal that legacy callers may not find in their history (rule J9)."""
     wakes: int = 0
     """As in `Page`."""
     advanced_at: int = 0

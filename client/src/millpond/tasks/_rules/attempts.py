@@ -41,18 +41,18 @@ from millpond._jobs.owner.commands import (
 )
 from millpond._jobs.ownership import trace_fields
 from millpond._jobs.status import BATCH_INCOMPLETE, Progress, Status, has_expired, put_of
-from millpond.tasks._legacy import claims, repair_messages
-from millpond.tasks._legacy.guards import Guards
-from millpond.tasks._legacy.members import count_legacy_members
-from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules.batches import keep_batch
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.leftovers import keep_unread
 from millpond.tasks._rules.owner_client import ask, ask_each
 from millpond.tasks._rules.passes import Admission, TimedPage
 from millpond.tasks._rules.port import Lease
+from millpond.tasks._rules.releases import last_unstored_start_ms
 from millpond.tasks._rules.schedules import run_schedule
 from millpond.tasks._rules.ticks import enqueue_run
+from millpond.tasks._unowned_format import claims, repair_messages
+from millpond.tasks._unowned_format.guards import Guards
+from millpond.tasks._unowned_format.members import count_legacy_members
 from millpond.wire.errors import InvalidRequest, LeaseLost, UnknownJob
 from millpond.wire.trace_context import TraceContext
 
@@ -231,7 +231,7 @@ class Attempts:
 
         since_ms = None
         if lacks_retries and lease.attempt > 1:  # legacy workers store no starts
-            since_ms = (await running_workers(port)).legacy_until_ms
+            since_ms = await last_unstored_start_ms(port)
         to_send = delivery
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))
@@ -434,8 +434,7 @@ class Attempts:
             lease.ack()
             return
         last_error = status.last_error
-        is_given_up = last_error is not None and last_error.type == BATCH_INCOMPLETE
-        if is_given_up and not await self._guards.revives(status):
+        if last_error is not None and last_error.type == BATCH_INCOMPLETE:
             self._on_expired(status)
         lease.expire()
 

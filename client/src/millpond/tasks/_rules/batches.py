@@ -26,11 +26,11 @@ from millpond._jobs.identity import are_different_tasks, id_reused, names_of
 from millpond._jobs.ids import beside_members, id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Accepted, Hold, Keep, Recall
 from millpond._jobs.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, status_in
-from millpond.tasks._legacy.notes import found_key
 from millpond.tasks._rules.describing import member_ids
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all, call_in, read_status
 from millpond.tasks._rules.port import Port, update
+from millpond.tasks._unowned_format.notes import found_key
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, UnknownJob
 
 NAMED_MS: Final = 2 * 365 * 86_400_000
@@ -44,10 +44,7 @@ AT_ONCE: Final = 100
 PASSED_PER_JOB: Final = 200
 """Reading this many messages of a queue costs about as much as cancelling one by its key."""
 GIVEN_UP: Final = "!"
-"""Begins the digest of a batch whose continuation its owner has given up. A legacy caller cannot revive
-that continuation. The changed digest makes such a caller refuse to resume the batch, so that it does not
-report the batch as enqueued.
-"""
+"""In stored batches, begins the digest of one whose continuation was given up."""
 _WAITING: Final = ("ready", "waiting")
 
 

@@ -19,11 +19,22 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from millpond._jobs.call import TaskInfo
-from millpond.tasks._legacy.workers import GONE_MS, STORES_STARTS, UNHEARD_MS
 from millpond.tasks._rules.port import Repeated
 from millpond.tasks._rules.ticks import MISSED_MS, key_of_ticks, next_run, times_of
 from millpond.wire.clocks import is_ahead
 
+DEPLOYS_KEY: Final = "deploys"
+"""The key of `Deploys`."""
+STORES_STARTS: Final = "s-"
+"""Begins the name of a release whose workers store the start of a job without retries (rule Q6). Those of a
+legacy SDK did not.
+"""
+GONE_MS: Final = 120_000
+"""After this time without a word, a worker counts as dead."""
+UNHEARD_MS: Final = 2 * GONE_MS
+"""How long after its release was last heard a worker may still have begun a job, whatever the clocks differ
+by.
+"""
 BEAT_MS: Final = 20_000
 """How often a worker says that its release still runs."""
 SETTLE_MS: Final = 600_000

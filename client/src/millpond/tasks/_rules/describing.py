@@ -16,15 +16,14 @@ from millpond._jobs.history import JobHistory
 from millpond._jobs.owner.commands import Members, ReadMembers
 from millpond._jobs.owner.steps import MEMBERS_PER_CHUNK
 from millpond._jobs.status import JobInfo, Progress, Status, View, info_of, time_of
-from millpond.tasks._legacy import members as legacy_members
-from millpond.tasks._legacy.histories import entries_of_legacy, import_history
-from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules.awaited import with_children
 from millpond.tasks._rules.owner_client import ask, ask_all, read_history
 from millpond.tasks._rules.port import Port
-from millpond.tasks._rules.reasons import Reason, own_reason, queue_reason
+from millpond.tasks._rules.reasons import own_reason, queue_reason
 from millpond.tasks._rules.running_steps import running_in, running_key
 from millpond.tasks._rules.step_infos import steps_of
+from millpond.tasks._unowned_format import members as legacy_members
+from millpond.tasks._unowned_format.histories import entries_of_legacy, import_history
 from millpond.wire.errors import MillpondError
 
 SHOWN_BYTES_MAX: Final = 1000
@@ -63,7 +62,7 @@ async def _with_reason(port: Port, view: View, info: JobInfo) -> JobInfo:
     call = view.status.call
     if info.is_final or info.state == "running":
         return info
-    reason = await _legacy_workers_reason(port, view) or own_reason(view, info, port.now_ms())
+    reason = own_reason(view, info, port.now_ms())
     if reason is None:
         try:
             conditions = await port.queue_conditions(call.lane, call.message_key)
@@ -74,21 +73,6 @@ async def _with_reason(port: Port, view: View, info: JobInfo) -> JobInfo:
     if view.status.is_undoing:
         why = f"It is cancelled, and undoes its steps. {why}"
     return dataclasses.replace(info, waits_for=reason.waits_for, why=why)
-
-
-async def _legacy_workers_reason(port: Port, view: View) -> Reason | None:
-    """Return a reason if a job waits because only legacy workers run. Such a worker puts an owned job off,
-    and cannot store why (rule J9).
-    """
-    status, found = view
-    if status.owned is None or found is None:
-        return None
-    if found.place != "waiting" or found.failures:
-        return None
-    workers = await running_workers(port)
-    if workers.has_todays or not workers.has_legacy:
-        return None
-    return Reason("release", "Its workers have an older millpond, which cannot run it. Upgrade them.")
 
 
 async def with_steps(port: Port, view: View, *, all_results: bool = False) -> JobInfo:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Found, Outgoing
 from millpond._jobs.call import NULL, TaskCall, check_name, encode, is_id
-from millpond._jobs.history import Entry, late_signal
+from millpond._jobs.history import Entry
 from millpond._jobs.identity import id_conflict, id_reused, is_of_other_task, mismatch_of
 from millpond._jobs.owner.commands import (
     Accepted,
@@ -42,13 +42,12 @@ from millpond._jobs.owner.performing import sighting_of
 from millpond._jobs.ownership import Request, Watcher, trace_fields
 from millpond._jobs.sizes import VALUE_BYTES_MAX, too_large
 from millpond._jobs.status import JobInfo, State, Status, View, concluded, remembered_ms, stamp_of
-from millpond.tasks._legacy.histories import close_signal, copy_signal, import_history
-from millpond.tasks._legacy.notes import after_legacy_edit, found_by_legacy, note_waiting_edit
-from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules import describing
 from millpond.tasks._rules.originals import original_of
 from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond.tasks._rules.port import ROUNDS_MAX, Port, earlier_now_ms, too_many_conflicts
+from millpond.tasks._unowned_format.histories import import_history
+from millpond.tasks._unowned_format.notes import found_by_legacy
 from millpond.wire.errors import (
     ClusterReadOnly,
     Forbidden,
@@ -135,8 +134,6 @@ class Jobs:
         if not (may_be_known or call.key):  # a plain job needs no owner
             await self.send([call])
             return Enqueued(call.id, is_new=True)
-        if call.is_debounced and not is_stored:
-            call = await after_legacy_edit(self.port, call)
         request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
         (enqueued,) = await self.enqueue_owned([Enqueue(call.id, call, request)], [call.id] * keeps_existing)
         return enqueued
@@ -208,8 +205,6 @@ class Jobs:
             if answer.mismatch and command.job not in kept:
                 raise id_reused(f"job {command.job!r}", answer.mismatch)
             enqueued.append(Enqueued(answer.job, answer.is_new))
-            if answer.edit_ms and not command.request.is_stored:
-                await note_waiting_edit(self.port, command.call, answer)
         return enqueued
 
     async def _plain_job_with_id(self, command: Enqueue) -> Status | None:
@@ -472,19 +467,9 @@ class Jobs:
         check_name("a signal's name", name)
         if len(value) > bytes_max:
             raise too_large(len(value), bytes_max)
-        sent_ms = self.port.now_ms()
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent), shape=shape)
-        try:
-            answer = await self._ask_about(command, lane)
-        except InvalidRequest as error:
-            is_past_deadline = error.reason == late_signal(name).reason
-            if not is_past_deadline or not await self._finds_legacy_signal(job, name):
-                raise
-            answer = await self._ask_about(command, lane)
+        answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
-        if await self._share_with_legacy(answer, name, value, sent_ms):
-            answer = await self._ask_about(command, lane)
-            assert isinstance(answer, Signalled), "any other answer is a refusal"
         return answer.counts
 
     async def send_message(
@@ -513,28 +498,3 @@ class Jobs:
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Delivered), "any other answer is a refusal"
         return answer.is_new
-
-    async def _finds_legacy_signal(self, job: str, name: str) -> bool:
-        """After a wait's deadline, return whether a legacy caller has stored this signal in time, and
-        import it if so. Otherwise close the legacy history, so that no such signal counts later (rule J9).
-        """
-        status = await self.read(job)
-        if status is None or await close_signal(self.port, status.call, name) is None:
-            return False
-        await import_history(self.port, status.call, is_last=False)
-        return True
-
-    async def _share_with_legacy(self, answer: Signalled, name: str, value: bytes, sent_ms: int) -> bool:
-        """Copy a signal to where legacy workers look, and import what legacy SDKs have stored (rule J9).
-        Returns whether the owner has learnt anything, such as that a legacy pass has had a timeout.
-        """
-        call = answer.legacy_call
-        if call is None:
-            return False
-        workers = await running_workers(self.port)
-        may_have_legacy_pass = workers.legacy_until_ms >= call.enqueued_ms or not workers.has_todays
-        if may_have_legacy_pass and answer.counts:
-            await copy_signal(self.port, call, name, value, sent_ms)
-        if answer.is_new and not may_have_legacy_pass:
-            return False
-        return await import_history(self.port, call, is_last=False)

@@ -33,13 +33,13 @@ from millpond._jobs.history import (
 )
 from millpond._jobs.owner.commands import Delivery, Done, Emit, Page, Peek, Peeked, Store
 from millpond._jobs.status import Status
-from millpond.tasks._legacy.histories import close_signal, fence_legacy_pass, import_history
 from millpond.tasks._rules import children
 from millpond.tasks._rules.batches import RENEWED_MS
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.output_reading import all_lines
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.owner_client import ask
+from millpond.tasks._unowned_format.histories import import_history
 from millpond.wire.clocks import is_ahead, shortest_by_start
 from millpond.wire.errors import InvalidArguments, InvalidRequest
 
@@ -118,12 +118,6 @@ class Pass:
         """
         self._attempt = attempt
         self._is_redelivery = is_redelivery
-        ended_attempts = 0 if admission.status is None else admission.status.attempts
-        has_unended_attempt = attempt - 1 > ended_attempts
-        self._may_follow_legacy_pass = self._is_legacy_redelivery and has_unended_attempt
-        """Whether the previous worker has lost its lease without a word, and may be a legacy one. No owner
-        stops such a worker.
-        """
         self._begun: dict[str, tuple[int, int]] = {}
         """The steps that the body has called, each with its `Entry.after` and `Entry.callee`."""
         self._new_steps = 0
@@ -182,16 +176,12 @@ class Pass:
         return self._page is not None and self.history.chunks >= self._page.length
 
     @property
-    def _is_legacy_redelivery(self) -> bool:
-        """Whether a legacy worker may have had this message before."""
-        return self._is_redelivery and not self._call.is_owned
-
-    @property
     def _may_have_legacy_steps(self) -> bool:
         if self._page is not None and self._page.has_legacy_steps:
             return True
         # A legacy caller retries a failed job from a step by a redrive, of which no owner hears.
-        return self._delivery.is_redriven or self._is_legacy_redelivery
+        # And a legacy worker may have had a plain message before.
+        return self._delivery.is_redriven or (self._is_redelivery and not self._call.is_owned)
 
     @property
     def is_undoing(self) -> bool:
@@ -251,8 +241,6 @@ class Pass:
             return
         if not self._has_all_chunks:
             await self._store(jobs, takes_over=self._is_redelivery and self._page is None)
-        if self._may_follow_legacy_pass:
-            await fence_legacy_pass(jobs.port, self._call)
         await self._import(jobs)
         self._note_loaded()
 
@@ -260,10 +248,8 @@ class Pass:
         """Give the owner what legacy SDKs have stored of the job's steps, if they may have."""
         assert self._page is not None, "the owner has answered"
         if self._may_have_legacy_steps:
-            # A legacy worker can store further steps until the job has an owned message.
-            is_last = self._page.has_legacy_steps and self._call.is_owned
-            wakes = self._page.wakes
-            if await import_history(jobs.port, self._call, self.history, is_last=is_last, wakes=wakes):
+            is_last = self._page.has_legacy_steps
+            if await import_history(jobs.port, self._call, self.history, is_last=is_last):
                 await self._store(jobs)
 
     def _note_loaded(self) -> None:
@@ -606,13 +592,7 @@ class Pass:
     async def time_out(self, jobs: Jobs, timeout: Entry) -> Entry:
         """Store a wait's timeout, unless a signal has come first. Returns the wait's outcome. The caller
         still has to store that outcome if it is the signal.
-
-        A legacy caller stores its signal in the legacy history, so the timeout goes there first (rule
-        J9).
         """
-        earlier = await close_signal(jobs.port, self._call, timeout.name)
-        if earlier is not None and earlier.at_ms >= self.history.dropped_ms:
-            self.pending.append(earlier)
         self.pending.append(timeout)
         await self.flush(jobs)
         if timeout.name in self.history.signals:

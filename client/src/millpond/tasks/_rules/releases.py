@@ -16,8 +16,7 @@ from millpond._jobs.backend_types import Put, Stored
 from millpond._jobs.call import TaskInfo, encode
 from millpond._jobs.ids import GRACEFUL
 from millpond._jobs.owner.commands import Declare
-from millpond.tasks._legacy.workers import DEPLOYS_KEY, GONE_MS, LEVEL_10_KEY, STORES_STARTS
-from millpond.tasks._rules.deploys import BEAT_MS, Deploys, first_name
+from millpond.tasks._rules.deploys import BEAT_MS, DEPLOYS_KEY, STORES_STARTS, UNHEARD_MS, Deploys, first_name
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import ask_all
 from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts, update
@@ -32,28 +31,30 @@ AGAIN_MS: Final = 300_000
 NAMED_MAX: Final = 10
 """How many tasks a warning names."""
 
+LEVEL_10_KEY: Final = "releases"
+"""The key under which workers of feature level 10 have declared."""
 _TASKS: Final = "tasks"
 
 
 class _Earlier(Struct):
-    """What the workers of feature level 10 store. Their newest release declares its schedules, which are
-    `current`, and removes the other `schedules`.
-    """
+    """What workers of feature level 10 have stored. `current` has the schedules of their last release."""
 
     seen_ms: dict[str, int] = {}
-    leader: str = ""
     declared_ms: int = 0
-    schedules: dict[str, int] = {}
     current: list[str] = []
-
-    def has_workers(self, now_ms: int) -> bool:
-        return any(now_ms - at_ms < GONE_MS for at_ms in self.seen_ms.values())
 
 
 _decode_deploys: Final = json.Decoder(Deploys).decode
 _decode_earlier: Final = json.Decoder(_Earlier).decode
 _decode_infos: Final = json.Decoder(list[TaskInfo]).decode
 _decode_tasks: Final = json.Decoder(list[Declaration]).decode
+
+
+async def last_unstored_start_ms(port: Port) -> int:
+    """Return until when a worker of a legacy SDK may have begun a job, and not stored that."""
+    deploys, earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
+    seen_ms = max(_decode_earlier(earlier.value or b"{}").seen_ms.values(), default=0)
+    return max(_decode_deploys(deploys.value or b"{}").last_unstored_start_ms, seen_ms + UNHEARD_MS)
 
 
 class Declarer:
@@ -82,8 +83,6 @@ class Declarer:
         """The ids that the ticks of the served tasks have, or had under earlier names."""
         self._warn = warn
         self._has_declared = False
-        self._has_listed_earlier = False
-        """Whether workers of feature level 10 were running when this one last listed the tasks."""
         self._tells_owners = False
         """Whether this worker has seen a task with `graceful_cancel` in any release."""
         self._unchecked: set[str] = set()
@@ -120,13 +119,9 @@ class Declarer:
         is_due = port.now_ms() - release.applied_ms >= interval_ms
         has_news = is_start or release.applied != known.revision
         is_outdated = has_news or is_due
-        has_earlier = earlier.has_workers(port.now_ms())
-        if self._worker in release.speakers:
-            if is_outdated or has_earlier != self._has_listed_earlier:
-                await self._publish_tasks()
-                self._has_listed_earlier = has_earlier
-            if is_outdated:
-                await self._apply(known)
+        if is_outdated and self._worker in release.speakers:
+            await self._publish_tasks()
+            await self._apply(known)
         self._has_declared = True
 
     def _name_release(self, schedules: list[str]) -> None:
@@ -151,19 +146,16 @@ class Declarer:
         await update(self._port, DEPLOYS_KEY, without_this)
 
     def _follow_earlier(self, known: Deploys, earlier: _Earlier, now_ms: int) -> None:
-        """Undo what workers of an earlier millpond have removed, and remove what they have left behind."""
+        """Make up the runs since workers of feature level 10 have ended, and remove their other schedules."""
         if earlier.declared_ms > known.earlier_ms:
             known.earlier_ms = earlier.declared_ms
             known.doubt(earlier.declared_ms - BEAT_MS, now_ms)
         for name in sorted(set(earlier.current) - set(known.wanted)):
             queue, key = name.split("/", 1)
-            is_left_behind = not earlier.has_workers(now_ms) and known.releases[self._release].serves(queue)
-            is_ours_to_remove = key in self._tick_keys or is_left_behind
+            is_ours_to_remove = key in self._tick_keys or known.releases[self._release].serves(queue)
             if is_ours_to_remove and known.removed.get(name, 0) < earlier.declared_ms:
                 known.removed[name] = max(now_ms, earlier.declared_ms)
                 known.revision += 1
-            elif known.removed.get(name, now_ms) < earlier.declared_ms:  # they have brought it back
-                known.removed.pop(name, None)
 
     async def _apply(self, known: Deploys) -> None:
         """Make the scheduled ticks match the plans, make up missed runs, and note that this release has done
@@ -173,16 +165,6 @@ class Declarer:
         plans = known.decided_by(self._release)
         began_ms = self._port.now_ms()
         periodic = [task for task in self._served if first_name(task) in plans]
-
-        def with_wanted(value: bytes | None) -> bytes | None:
-            if value is None:
-                return None
-            # After a rollback to feature level 10, those workers remove the schedules that are named here.
-            earlier = _decode_earlier(value or b"{}")
-            earlier.schedules |= dict.fromkeys(known.wanted, began_ms)
-            return encode(earlier)
-
-        await update(port, LEVEL_10_KEY, with_wanted)
         await port.together([repeat(port, task) for task in periodic])
         await port.together([self._remove(known, *name.split("/", 1)) for name in known.removed])
         jobs = Jobs(port, is_worker=True)
@@ -249,11 +231,10 @@ class Declarer:
             await self._store_own_tasks()
         for _ in range(ROUNDS_MAX):
             (listed,) = await port.get([_TASKS])
-            deploys, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
-            keeps_all = _decode_earlier(by_earlier.value or b"{}").has_workers(port.now_ms())
+            (deploys,) = await port.get([DEPLOYS_KEY])
             known = _decode_deploys(deploys.value or b"{}")
             lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
-            tasks = _united_tasks(known, listed, lists, keeps_all=keeps_all)
+            tasks = _united_tasks(known, listed, lists)
             value = self._encode_list(tasks)
             self._tells_owners |= any(task.is_graceful for task in (*tasks, *_tasks_in(listed)))
             if value != listed.value or not self._has_declared:
@@ -270,7 +251,7 @@ class Declarer:
         names = tuple(name for task in tasks if task.is_graceful for name in (task.name, *task.aliases))
         try:
             await ask_all(self._port, [Declare(owner, names) for owner in await self._port.owners()])
-        except MillpondError as error:  # as from an earlier broker; this release declares again anyway
+        except MillpondError as error:  # this release declares again anyway
             self._warn(f"graceful_cancel may not cover the jobs that have begun without it yet: {error}")
 
 
@@ -278,20 +259,17 @@ def _tasks_in(stored: Stored) -> list[Declaration]:
     return _decode_tasks(stored.value or b"[]")
 
 
-def _united_tasks(
-    known: Deploys, listed: Stored, lists: Sequence[Stored], *, keeps_all: bool
-) -> list[Declaration]:
+def _united_tasks(known: Deploys, listed: Stored, lists: Sequence[Stored]) -> list[Declaration]:
     """Return each task as the newest living release has it, with the schemas of all. `listed` is the current
     list, and `lists` has the tasks of each living release.
 
-    Tasks of queues without a worker stay listed. `keeps_all`: workers of feature level 10 are running. They
-    have no list of their own, so nobody knows which tasks and types they take.
+    Tasks of queues without a worker stay listed.
     """
     living = [known.releases[name] for name in known.living]
     tasks = {
         task.name: task
         for task in _tasks_in(listed)
-        if keeps_all or not any(release.serves(task.queue) for release in living)
+        if not any(release.serves(task.queue) for release in living)
     }
     newest: dict[str, Declaration] = {}
     for stored in lists:
@@ -299,10 +277,7 @@ def _united_tasks(
             newest[task.name] = with_earlier_schemas(task, newest.get(task.name))
     tasks |= newest
     former_names = {alias for task in tasks.values() for alias in task.aliases}
-    current = [task for task in tasks.values() if task.name not in former_names]
-    if keeps_all:
-        return [structs.replace(task, schemas=()) for task in current]
-    return current
+    return [task for task in tasks.values() if task.name not in former_names]
 
 
 def _ticks_in(known: Deploys) -> list[object]:

@@ -55,7 +55,6 @@ from millpond.tasks.backends.names import LANE, lane_in, prefix_of
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, Priority, companion
 from millpond.wire.errors import (
     Forbidden,
-    InvalidRequest,
     OperationTimeout,
     PartialDelivery,
     UnknownGroup,
@@ -553,10 +552,7 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
     keys: dict[TopicPartition, dict[int, bytes]] = {}
     for record in records:
         keys.setdefault(TopicPartition(record.topic, record.partition), {})[record.offset] = record.key
-    try:
-        answers = await cancel_unheld(client.connection, group, keys, client.connection.deadline(None))
-    except InvalidRequest:  # an older broker lacks this call, so the caller cancels each job by its key
-        return {}
+    answers = await cancel_unheld(client.connection, group, keys, client.connection.deadline(None))
     return {
         keys[partition][offset].decode(): not never_ran
         for partition, settled in answers.items()

@@ -11,12 +11,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
-from itertools import count, islice
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from millpond._jobs.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.call import encode, headers_of
@@ -56,7 +55,6 @@ from millpond.wire.companions import Priority
 from millpond.wire.errors import (
     ClientClosed,
     InternalError,
-    InvalidRequest,
     MillpondError,
     OperationTimeout,
     Outcome,
@@ -75,8 +73,6 @@ STATE: Final = "state"
 THREADS: Final = 16
 PAGE: Final = 5000
 """The most messages, or writes of keys, in one page."""
-READINGS_MAX: Final = 16
-"""How many readings by `history` can be open at a time. Beyond that, the one that has waited longest ends."""
 RECORDS_CONFIG: Final = {"record_bytes_max": VALUE_BYTES_CEILING + BESIDE_VALUE_BYTES}
 """The holder takes the values of all processes, whose `value_bytes_max` may be higher than its own."""
 LANE_CONFIG: Final = {**RECORDS_CONFIG, "retention_ms": 86_400_000, "segment_ms": 86_400_000}
@@ -90,15 +86,6 @@ _log: Final = logging.getLogger("millpond")
 
 Offsets: TypeAlias = dict[str, int]
 """Where the next page of a queue begins, by the topic of each of its logs."""
-
-
-class History(NamedTuple):
-    """A page of all writes of keys, from which a process with a legacy SDK lists jobs."""
-
-    writes: list[tuple[str, Stored]]
-    cursor: list[int] | None
-    """Where the next page begins. None after the last."""
-    rest_before_ms: int | None = None
 
 
 class DirectoryPort(RealPort):
@@ -120,9 +107,6 @@ class DirectoryPort(RealPort):
         self._threads = Runner[Callable[[], Any], Any](lambda call: call(), concurrency=THREADS)
         self._waiting: dict[str, set[asyncio.Event]] = {}
         """By key: an event for each call of `wait`, which a write of that key sets."""
-        self._readings: dict[int, Iterator[Any]] = {}
-        """The open readings of `history`, by the numbers in their cursors."""
-        self._numbers = count(1)
         self.owner = JobOwner(_OwnerHost(self, self._apply))
         self.owner.start_timers()
         self._opening = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._open_unused_lane, set())
@@ -229,17 +213,12 @@ class DirectoryPort(RealPort):
             return Withdrawal(is_cancelled=False, may_have_run=True)
         return Withdrawal(answer.state == "cancelled", answer.may_have_run)
 
-    async def redrive(self, lane: str, key: str) -> bool:
-        """Move a dead letter back to its queue. Processes with a legacy SDK call this through `sharing`."""
-        queue = self._queue(lane)
-        return await self._in_thread(lambda: bool(queue.redrive(GROUP, key=key.encode())))
-
     async def discard(self, lane: str, key: str) -> None:
         """Cancel a message, or remove its dead letter. Only a redrive finds a dead letter by its key, so that
         is redriven first.
         """
         queue = self._queue(lane)
-        await self.redrive(lane, key)
+        await self._in_thread(lambda: queue.redrive(GROUP, key=key.encode()))
         await self._in_thread(lambda: queue.cancel_message(GROUP, key=key.encode(), wait=0))
 
     async def purge(self, lane: str) -> int:
@@ -374,29 +353,6 @@ class DirectoryPort(RealPort):
 
     async def owners(self) -> list[str]:
         return ["any"]  # a directory has one owner, so any id belongs to it
-
-    async def history(self, cursor: list[int] | None) -> History:
-        """Return a page of the log of keys, for a legacy SDK. Without a cursor, a new reading starts at the
-        log's beginning. A cursor has the number of an open reading.
-        """
-        if cursor is None:
-            records = iter(self._state.consume(GROUP, timeout=0))
-        elif cursor[0] in self._readings:
-            records = self._readings.pop(cursor[0])
-        else:
-            raise InvalidRequest(reason="the listing was interrupted; try again")
-        page = await self._in_thread(lambda: list(islice(records, PAGE)))
-        writes = [
-            ((record.key or b"").decode(errors="replace"), Stored(record.value, record.offset + 1))
-            for record in page
-        ]
-        if len(page) < PAGE:
-            return History(writes, None)
-        number = next(self._numbers)
-        self._readings[number] = records
-        if len(self._readings) > READINGS_MAX:
-            del self._readings[min(self._readings)]
-        return History(writes, [number])
 
     # --- workers ----------------------------------------------------------------------------------------
 

@@ -65,8 +65,8 @@ CALLS_MAX: Final = 64
 """The most calls that a process has open at the holder, not counting waits. Each takes a file descriptor."""
 
 _CALLS: Final = frozenset(
-    "append repeat unschedule find withdraw redrive purge lanes peek peek_after count".split()
-    + "get put ask wait owners history".split()
+    "append repeat unschedule find withdraw purge lanes peek peek_after count".split()
+    + "get put ask wait owners".split()
 )
 """The methods of `DirectoryPort` that other processes can call."""
 _HAND_OVER: Final = "hand_over"

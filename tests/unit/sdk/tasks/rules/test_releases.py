@@ -8,7 +8,6 @@ from itertools import count
 import pytest
 from msgspec import Raw
 
-from millpond._jobs.backend_types import Put
 from millpond._jobs.call import decode_call, encode
 from millpond.errors import InvalidArguments
 from millpond.tasks._rules.deploys import GONE_MS, SPEAKERS
@@ -212,13 +211,6 @@ async def test_a_stalled_worker_does_not_remove_the_types_of_a_release_that_star
     shop.port.get = stalling_get
     await shop.start(typed("bill", "integer"), task("other"))
     assert await shop.takes("bill") == [1, "one"]
-
-
-async def test_no_type_is_refused_once_a_silent_worker_of_level_10_is_heard_again(shop):
-    worker = await shop.start(typed("bill", "integer"))
-    await shop.port.put([Put("releases", encode({"seen_ms": {"old": shop.clock.now_ms}}), None)])
-    await worker.declare()
-    assert await shop.takes("bill") == [1, "one", None]
 
 
 async def test_a_release_that_died_while_the_clock_was_ahead_does_not_live_on(shop):

@@ -19,10 +19,10 @@ from millpond._jobs.call import NULL, Member, TaskCall, encode
 from millpond._jobs.owner.batches import SILENT_MS, UNSENT
 from millpond._jobs.owner.commands import Hold, Wake
 from millpond._jobs.status import BATCH_INCOMPLETE, FAILED_MS, JOB, Failure, Status, put_of, status_in
-from millpond.tasks._legacy.members import count_members, first_uncounted
-from millpond.tasks._rules.batches import GIVEN_UP, Record, change_record, jobs_in, read_record
+from millpond.tasks._rules.batches import Record, change_record, jobs_in, read_record
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.owner_client import ask
+from millpond.tasks._unowned_format.members import count_members, first_uncounted
 from millpond.wire.errors import Forbidden, UnknownJob
 
 GUARD_MS: Final = (5000, 600_000)
@@ -87,7 +87,7 @@ class Guards:
                 await self._send_again(guard)
             return None
         if _waits_for_caller(then):
-            await self._tell_owner(guard, then)
+            await self._tell_owner(then.call)
             return None
         if not _is_guarded(then):
             if then.call.token:
@@ -103,46 +103,16 @@ class Guards:
         await self._send_again(guard)
         return None
 
-    async def _tell_owner(self, guard: TaskCall, then: Status) -> None:
-        """Tell the continuation's owner how far a legacy caller has got with a batch that today's SDK has
-        begun.
-        """
-        record = await read_record(self._port, guard.id)
-        if record is None:
+    async def _tell_owner(self, then: TaskCall) -> None:
+        """Tell a continuation's owner if a legacy caller has sent the rest of its batch."""
+        record = await read_record(self._port, then.id)
+        if record is None or record.is_cancelled or not record.is_sent:
             return
-        is_waiting = await self._hold_if_sent_on(then.call, record)
-        if is_waiting and not record.is_sent:
-            await self._send_again(guard)
-
-    async def _hold_if_sent_on(self, then: TaskCall, record: Record) -> bool:
-        """Let a continuation wait if its batch is sent, or still has a caller. Returns whether that is so."""
-        has_caller = self._port.now_ms() - record.sent_ms < SILENT_MS
-        will_be_whole = record.is_sent or has_caller
-        if record.is_cancelled or not will_be_whole:
-            return False
         request = self._jobs.request()
         await ask(
             self._port,
             Hold(then.id, then, request, record.enqueued_ms, record.collects, record.sent, is_first=True),
         )
-        return True
-
-    async def revives(self, then: Status) -> bool:
-        """Call this for a continuation that its owner has given up. Returns whether the continuation waits
-        again.
-
-        The owner does not hear of a legacy caller that sends the rest of the batch. So either the
-        continuation is revived here, or the batch is marked so that such a caller gets an error.
-        """
-        if not _waits_for_caller(then):
-            return False
-        record = await read_record(self._port, then.call.id)
-        if record is None or not record.name:  # without a name, no other caller can send the rest
-            return False
-        digest = GIVEN_UP + record.digest.removeprefix(GIVEN_UP)
-        if not record.is_sent and await self._give_up(record, digest):
-            return False
-        return await self._hold_if_sent_on(then.call, await read_record(self._port, record.id) or record)
 
     async def _check(self, record: Record, then: Status, version: int) -> bool:
         """Check the uncounted members of one chunk. Returns whether all have ended, so that the next chunk is
@@ -160,7 +130,7 @@ class Guards:
         for index, job in zip(indexes, await jobs_in(self._port, record, indexes), strict=True):
             status = await self._status_of(job, record.lane)
             if status is None and index >= record.sent:
-                if await self._give_up(record, record.digest):
+                if await self._give_up(record):
                     await self._expire(then, version, UNSENT)
                 break
             if not _counts(status, collects=record.collects):
@@ -171,12 +141,12 @@ class Guards:
         await count_members(self._port, ended)
         return len(ended) == len(indexes)
 
-    async def _give_up(self, record: Record, digest: str) -> bool:
+    async def _give_up(self, record: Record) -> bool:
         """Stop a caller that has been silent for too long. Returns whether the batch has no caller now."""
         silent_ms_max = FAILED_MS if record.is_relayed else SILENT_MS
         if self._port.now_ms() - record.sent_ms < silent_ms_max:
             return False
-        given_up = replace(record, given_up=record.given_up + 1, digest=digest)
+        given_up = replace(record, given_up=record.given_up + 1)
 
         def unless_changed(latest: Record) -> Record:
             return given_up if latest == record else latest

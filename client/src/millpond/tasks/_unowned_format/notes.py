@@ -1,7 +1,7 @@
 """The keys in which legacy SDKs have noted which other job stands for a call, or which call waits.
 
 Today's callers read these keys, in `jobs` and `batches`, so that a call that a legacy SDK has sent before
-does not run again. They write only the time of a waiting edit, which legacy callers need.
+does not run again.
 """
 
 from __future__ import annotations
@@ -11,12 +11,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct, json
-from msgspec.structs import replace
 
-from millpond._jobs.call import TaskCall, encode
-from millpond._jobs.owner.commands import Accepted, Enqueue
-from millpond._jobs.status import DONE_MS_MIN
-from millpond.tasks._rules.port import Port, update
+from millpond._jobs.call import TaskCall
+from millpond._jobs.owner.commands import Enqueue
+from millpond.tasks._rules.port import Port
 
 
 class LatestEdit(Struct, frozen=True):
@@ -46,25 +44,6 @@ decode_latest_edit: Final = json.Decoder(LatestEdit).decode
 def latest_edit_key(call: TaskCall) -> str:
     """Return the key of the `LatestEdit` for a debounced call."""
     return f"edit:{call.key or call.id}"
-
-
-async def after_legacy_edit(port: Port, call: TaskCall) -> TaskCall:
-    """Give a new debounced call a time after that of a legacy caller's edit, whatever its clock said."""
-    (stored,) = await port.get([latest_edit_key(call)])
-    latest_ms, _ = decode_latest_edit(stored.value or b"{}").order
-    return replace(call, enqueued_ms=max(call.enqueued_ms, latest_ms + 1))
-
-
-async def note_waiting_edit(port: Port, call: TaskCall, accepted: Accepted) -> None:
-    """Let a legacy caller give its next edit a time after that of a call that waits at the job's owner."""
-    order = accepted.edit_ms, 0
-
-    def with_order(value: bytes | None) -> bytes | None:
-        if decode_latest_edit(value or b"{}").order > order:
-            return None
-        return encode(LatestEdit(order, accepted.job))
-
-    await update(port, latest_edit_key(call), with_order, ttl_ms=DONE_MS_MIN)
 
 
 def found_key(job: str, enqueued_ms: int) -> str:

@@ -1,26 +1,22 @@
 """Reads the history that a legacy SDK has stored, and gives it to the job's owner (rule J9).
 
-That history is a row of keys, each with one chunk of entries, which stay until they expire. Whoever writes
-the next key first has appended. Legacy passes and callers read nothing else, so today's SDK also appends
-fences, signals and timeouts there.
+That history is a row of keys, each with one chunk of entries, which stay until they expire.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
-from msgspec import Raw, Struct, json
+from msgspec import Struct, json
 from msgspec.structs import replace
 
-from millpond._jobs.backend_types import Put
-from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.call import TaskCall
 from millpond._jobs.history import Entry, JobHistory, first_chunk_of, run_of
 from millpond._jobs.ids import STATE_PARTITIONS, placed
 from millpond._jobs.owner.commands import Import
-from millpond._jobs.status import FAILED_MS
 from millpond.tasks._rules.owner_client import ask, read_history
-from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts
+from millpond.tasks._rules.port import Port
 
 READ_CHUNKS: Final = (4, 1000)
 """How many chunks the first read asks for, and the most that a later one does."""
@@ -94,73 +90,14 @@ async def entries_of_legacy(port: Port, call: TaskCall) -> list[Entry]:
     return list(_entries_of(await _read(port, call)))
 
 
-async def fence_legacy_pass(port: Port, call: TaskCall) -> None:
-    """Append an empty chunk, as the pass of a legacy worker would. A legacy pass that still runs then
-    stops.
-    """
-    await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
-
-
-async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_ms: int) -> None:
-    """Copy a signal that the owner has taken to where legacy workers read it. `sent_ms` is a time from
-    before the owner took it, so that a late copy does not bring back a signal that a retry from a step has
-    dropped.
-    """
-
-    def chunk_for(history: JobHistory) -> dict[str, object] | None:
-        entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=history.generation)
-        return _chunk_if_taken(history, entry)
-
-    await _append(port, call, chunk_for)
-
-
-async def close_signal(port: Port, call: TaskCall, name: str) -> Entry | None:
-    """Store a wait's timeout where legacy callers read it. Returns the signal that was there first, if any.
-
-    A legacy caller reports that its signal counts if this history has taken it. So a wait may time out only
-    after this call.
-    """
-
-    def chunk_for(history: JobHistory) -> dict[str, object] | None:
-        entry = Entry(name, "timed_out", port.now_ms(), "signal")
-        return _chunk_if_taken(history, entry)
-
-    return (await _append(port, call, chunk_for)).signals.get(name)
-
-
-def _chunk_if_taken(history: JobHistory, entry: Entry) -> dict[str, object] | None:
-    if not history.takes(entry):
-        return None
-    return {"entries": [entry]}
-
-
-async def _append(
-    port: Port, call: TaskCall, chunk_for: Callable[[JobHistory], dict[str, object] | None]
-) -> JobHistory:
-    """Write the next chunk, if there is one to write. Returns the history as it was before that chunk."""
-    for _ in range(ROUNDS_MAX):
-        history = await _read(port, call)
-        chunk = chunk_for(history)
-        if chunk is None:
-            return history
-        until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
-        value = encode(chunk | {"until_ms": until_ms})
-        key = _chunk_key(history.run, history.chunks)
-        (stored,) = await port.put([Put(key, value, if_version=0, ttl_ms=until_ms - port.now_ms())])
-        if stored.value == value:
-            return history
-    raise too_many_conflicts()
-
-
 async def import_history(
-    port: Port, call: TaskCall, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
+    port: Port, call: TaskCall, known: JobHistory | None = None, *, is_last: bool
 ) -> bool:
     """Give the owner the entries of a job's legacy history that it lacks, and return whether there were
     any.
 
     - `known`: the history that the owner has, if the caller has read it.
     - `is_last`: no legacy worker can store further entries.
-    - `wakes`: as in `Import`.
     """
     legacy = await _read(port, call)
     plain = None if call.token else call  # the owner needs the message of a job that may have no record
@@ -185,5 +122,5 @@ async def import_history(
         await ask(port, Import(call.id, tuple(chunk), call=plain, generation=legacy.generation))
         left = left[len(chunk) :]
     if is_last:
-        await ask(port, Import(call.id, (), is_last=True, wakes=wakes))
+        await ask(port, Import(call.id, (), is_last=True))
     return has_dropped or bool(entries)

@@ -16,12 +16,12 @@ from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.history import Entry, run_of
 from millpond._jobs.owner.commands import Enqueue, Wake
 from millpond._jobs.status import FAILED_MS, JOB, status_in
-from millpond.tasks._legacy.histories import import_history
-from millpond.tasks._legacy.notes import LatestEdit, decode_latest_edit, latest_edit_key
 from millpond.tasks._rules.describing import whole_history
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import ask
 from millpond.tasks._rules.port import update
+from millpond.tasks._unowned_format.histories import import_history
+from millpond.tasks._unowned_format.notes import LatestEdit, decode_latest_edit, latest_edit_key
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownJob
 
 
