@@ -65,7 +65,7 @@ class LogOptions:
     owner of such a log calls `release_idle_space` periodically."""
     postpones_files: bool = False
     """Whether the owner of the log has another thread do its `postponed` writes, and so waits for no sync
-    (rule 70). Versions below feature level 11 cannot recover such a log after a crash."""
+    (rule 70). Brokers set it; embedded queues have no such thread."""
 
 
 def log_options_of(

@@ -33,9 +33,7 @@ from millpond_broker.storage.postponed import Write
 from millpond_broker.storage.segment import Segment, headers_from, segment_name
 
 OLDER_KEYS_MAX: Final = 20_000
-"""How many keys the versions below feature level 11 remember. Those versions know no blocks, and look for
-keys in a snapshot's list of producers.
-"""
+"""The most keys in a snapshot's list of producers. Data from below feature level 11 has no other keys."""
 _KIND: Final = "producers"
 _SNAPSHOT: Final = re.compile(r"(\d{20})\.producers")
 _BLOCK: Final = re.compile(r"\d{20}-\d{20}-[0-9a-f]{8}\.keys(\.new)?")
@@ -52,17 +50,16 @@ class ProducerFiles:
         self._stored: dict[int, list[str]] | None = None
 
     def saving(
-        self, producers: Producers, log_end: int, *, for_older: bool, with_blocks: bool = True
+        self, producers: Producers, log_end: int, *, lists_keys: bool, with_blocks: bool = True
     ) -> Write:
         """Return a write that durably stores the present state as the snapshot at `log_end`. The write keeps
         the previous snapshot as well, and deletes older ones.
 
-        `for_older` means that a version without blocks may open the log, so the latest keys are also listed
-        among the producers. Without `with_blocks`, new blocks are only named, and `load` reads their keys
-        from the log.
+        With `lists_keys`, the latest keys are also listed among the producers. Without `with_blocks`, new
+        blocks are only named, and `load` reads their keys from the log or from that list.
         """
         keys_among_producers = 0
-        if for_older:
+        if lists_keys:
             keys_among_producers = OLDER_KEYS_MAX
         return partial(
             self._write, producers.frozen(), log_end, keys_among_producers, with_blocks=with_blocks
@@ -181,7 +178,7 @@ class ProducerFiles:
         stored = content["keys"]
         blocks = list[KeyBlock]()
         lost_ms = []
-        # The keys that the snapshot lists for older versions can stand in for a damaged block.
+        # The keys that the snapshot lists among the producers can stand in for a damaged block.
         keyed_rows = [
             row for row in content["producers"] if row[0] >= KEYED_ID_MIN
         ]  # a row begins with its id

@@ -153,7 +153,7 @@ def recover(
                 with suppress(OSError):  # a log must open on a full disk
                     producer_files = ProducerFiles(files, directory)
                     save_producers = producer_files.saving(
-                        recovered.producers, recovered.durable_end, for_older=True
+                        recovered.producers, recovered.durable_end, lists_keys=True
                     )
                     save_producers()
             return recovered

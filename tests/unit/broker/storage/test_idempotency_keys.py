@@ -211,7 +211,7 @@ def test_a_snapshot_of_many_producers_has_the_state_at_which_it_was_asked_for():
     log = open_log(files := disk())
     log.append([batch(b"v", producer=Producer(number, 0, 0)) for number in range(2001)], 1)
     before = log.producers.snapshot()
-    write = producer_files.ProducerFiles(files, DIRECTORY).saving(log.producers, 2001, for_older=False)
+    write = producer_files.ProducerFiles(files, DIRECTORY).saving(log.producers, 2001, lists_keys=False)
     log.append([batch(b"v", producer=Producer(7, 0, 1)), named(1)], 1)
     write()
     assert read_document(files, segment_path(2001, ".producers"), "producers") == {"producers": before}

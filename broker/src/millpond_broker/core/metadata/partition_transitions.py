@@ -279,20 +279,13 @@ def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
     """Return the partition offline, with only this broker in the ELR, which cannot serve its log."""
     if old.is_offline:
         return old
-    return PartitionImage(
+    return replace(
+        old,
         leader=None,
-        leader_epoch=old.leader_epoch,
         partition_epoch=old.partition_epoch + 1,
-        replicas=old.replicas,
         isr=(),
         elr=(broker_id,),
         last_leader=_latest_leader(old),
-        recovering_epoch=old.recovering_epoch,
-        unverified_epoch=old.unverified_epoch,
-        adding=old.adding,
-        removing=old.removing,
-        throttle=old.throttle,
-        floors=old.floors,
         cuts=_truncations_of(old, (broker_id,)),
         unverified=_unverified_of(old, (broker_id,)),
         is_offline=True,
@@ -397,24 +390,8 @@ def after_registration(
             return _remove_from_elr(old, [cut.broker_id for cut in cuts])
     if cuts == old.cuts and not old.is_offline:
         return old
-    return PartitionImage(
-        leader=old.leader,
-        leader_epoch=old.leader_epoch,
-        partition_epoch=old.partition_epoch + 1,
-        replicas=old.replicas,
-        isr=old.isr,
-        elr=old.elr,
-        last_leader=old.last_leader,
-        recovering_epoch=old.recovering_epoch,
-        unverified_epoch=old.unverified_epoch,
-        adding=old.adding,
-        removing=old.removing,
-        throttle=old.throttle,
-        floors=old.floors,
-        cuts=cuts,
-        unverified=old.unverified,
-        is_offline=False,  # the broker has just recovered, and reports again if its log is still damaged
-    )
+    # The broker has just recovered, and reports again if its log is still damaged.
+    return replace(old, partition_epoch=old.partition_epoch + 1, cuts=cuts, is_offline=False)
 
 
 def _has_registered_intact_member(

@@ -1,7 +1,7 @@
 """The feature levels of earlier releases at which a metadata command got its effect.
 
-A stored log is replayed with the rules that held when it was written, so only this package reads them.
-Each constant is the level from which its description holds. No broker serves below PREVIOUS_LEVEL.
+A stored log is replayed with the rules that held when it was written. Each constant is the level from which
+its description holds. No broker serves below PREVIOUS_LEVEL.
 """
 
 from typing import Final
@@ -19,15 +19,13 @@ LETTERS_LEVEL: Final = 5
 ACCESS_LEVEL: Final = 5
 """The metadata have users, tokens and rights."""
 TOPIC_SETTINGS_LEVEL: Final = 5
-"""Topics can be compacted: older brokers neither know these settings, nor what compaction asks of a replica
-(rule 43).
-"""
+"""Topics can be compacted (rule 43)."""
 SCHEMAS_LEVEL: Final = 6
-"""There are schemas: older brokers do not know the topic that holds them."""
+"""There are schemas, and a topic that holds them."""
 REBALANCE_LEVEL: Final = 6
 """Topics can limit the rate at which new replicas catch up."""
 RESTORING_LEVEL: Final = 6
-"""Topics can be restored: older brokers would let others write to them meanwhile."""
+"""Topics can be restored."""
 COMPACTION_GUARDS_LEVEL: Final = 7
 """`apply` refuses work queues and new partitions for compacted topics, topics remember that they have grown,
 and the time until a record is compacted can be bounded (rule 34).
@@ -45,7 +43,7 @@ WITHDRAWALS_LEVEL: Final = 8
 KEY_HASH_LEVEL: Final = 9
 """Topics choose the hash of their keys."""
 GROUP_NAMES_LEVEL: Final = 9
-"""Any text can name a consumer group, in rules too: older brokers would refuse its members."""
+"""Any text can name a consumer group, in rules too."""
 DEVICES_LEVEL: Final = 9
 """Rules can name MQTT topics, gateways can check logins, and there is room for a credential for each of
 10,000 devices.

@@ -231,7 +231,7 @@ class LogDurability(LogState):
         return self._producer_files.saving(
             self.producers,
             self.log_end,
-            for_older=not self.options.postpones_files,
+            lists_keys=not self.options.postpones_files,
             with_blocks=self.options.postpones_files,
         )
 
