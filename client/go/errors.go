@@ -117,7 +117,7 @@ func (e *Error) Is(target error) bool {
 func (e *Error) Retriable() bool { return e.isRetriable || retriableCodes[e.Code] }
 
 func (e *Error) number(fact string) int64 {
-	n, _ := strconv.ParseInt(e.Facts[fact], 10, 64) // an older broker may lack the fact: 0
+	n, _ := strconv.ParseInt(e.Facts[fact], 10, 64) // 0 if the fact is missing
 	return n
 }
 

@@ -293,7 +293,7 @@ def test_the_last_batches_of_producers_move_with_the_only_replica(told_by_leader
 
 
 def reported_without_producers(partition, report, usual=Partition.on_fetch_position):
-    """What a leader hears if it, or its follower, is too old to know of fetched producers."""
+    """Let a follower join the ISR without the producers, so that it lacks them when it leads."""
     return usual(partition, replace(report, lacks_producers=False))
 
 
@@ -326,19 +326,7 @@ def test_a_replica_joins_only_with_the_producers_and_then_also_while_nothing_is_
     play(story, brokers=5, voters=5)
 
 
-def test_an_older_follower_is_not_kept_waiting_for_producers_that_it_never_fetches(monkeypatch):
-    async def story(world, client):
-        await client.admin.create_topic("orders", partitions=1, replicas=1)
-        async with client.producer() as producer:
-            await producer.send_many("orders", [b"v"])
-        await client.admin.trim_topic("orders", before="end")
-        await client.admin.reassign("orders", {0: [1, 2, 3]}, wait=True, timeout=5)
-
-    monkeypatch.setattr(Partition, "on_fetch_position", reported_without_producers)
-    play(story)
-
-
-def test_a_leader_asks_for_the_keys_that_an_older_leader_did_not_mention():
+def test_a_leader_asks_for_the_keys_that_it_still_lacks():
     async def story(world, client):
         await trimmed(world, client, [1], min_insync=1)
         await client.admin.reassign("orders", {0: [1, 2]}, wait=False)

@@ -48,7 +48,7 @@ class ScriptedBroker:
         self.cluster_id = b"c" * 16
         self.feature_level = FEATURE_LEVEL
         self.told_by = 0
-        """Who it says to be; 0: it is too old to say."""
+        """Who it says to be; 0: it does not say."""
         self.unheard_ms = 0
         """For how long it has heard of no controller; out of touch after 3,000."""
         self.leaders: dict[int, int] = {}
@@ -239,7 +239,10 @@ class ScriptedBroker:
         return offsets_pb2.ListOffsetsResponse(
             offsets=[
                 offsets_pb2.PartitionOffsets(
-                    log_start=log.log_start, high_watermark=log.log_end, log_end=log.log_end
+                    log_start=log.log_start,
+                    high_watermark=log.log_end,
+                    log_end=log.log_end,
+                    last_stable=log.log_end,
                 )
                 for log in logs
             ]

@@ -400,8 +400,8 @@ async def check_logins(
     """Return the principals, with their rights for MQTT, of this client, of a `token` or `user`, and of up to
     TICKETS_MAX `tickets`.
 
-    Raises InvalidConfig for a malformed credential, Forbidden if this client asks about others and may not
-    write to `mqtt.sessions`, and UnsupportedFormat until all brokers have been upgraded.
+    Raises InvalidConfig for a malformed credential, and Forbidden if this client asks about others and may
+    not write to `mqtt.sessions`.
     """
     return await _check_logins(client.connection, token, user, tickets)
 

@@ -110,7 +110,6 @@ class ScheduleAdmin:
 
         Raises:
             UnknownTopic: The topic does not exist.
-            UnsupportedFormat: Not all brokers have been upgraded to support this call.
         """
         connection = self._connection
         position = () if after is None else after.position

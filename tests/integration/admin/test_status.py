@@ -86,14 +86,6 @@ async def test_without_a_controller_the_status_is_not_current(pair: Pair) -> Non
         assert [topic.name for topic in status.topics] == ["t"]
 
 
-async def test_a_broker_that_is_too_old_to_say_passes_for_current(pair: Pair) -> None:
-    one, two = pair
-    one.told_by = two.told_by = 0
-    async with millpond.connect(one.address) as client:
-        status = await client.admin.status()
-        assert (status.current, status.told_by, status.silent) == (True, None, {})
-
-
 async def test_another_broker_at_the_address_is_not_the_one_that_was_asked_for(pair: Pair) -> None:
     one, two = pair
     two.told_by = 7
@@ -147,11 +139,10 @@ async def test_status_finally_accepts_a_broker_that_stays_behind(
     left_behind: tuple[ScriptedBroker, millpond.Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metadata, "BEHIND_SECONDS", 0.2)
-    two, client = left_behind
-    two.told_by = 0
+    _, client = left_behind
     async with asyncio.timeout(30):
         status = await client.admin.status()
-    assert (status.current, status.behind, status.told_by) == (False, True, None)
+    assert (status.current, status.behind, status.told_by) == (False, True, 2)
 
 
 @pytest.mark.parametrize(

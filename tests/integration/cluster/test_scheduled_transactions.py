@@ -10,11 +10,9 @@ import pytest
 import millpond.sync
 from millpond._transport.producer import scheduling
 from millpond.client import Client
-from millpond.errors import InvalidRequest, TransactionAborted, UnsupportedFormat
+from millpond.errors import InvalidRequest, TransactionAborted
 from millpond.testing import LocalCluster
 from millpond.wire.schedules import partition_of
-from millpond_broker.rpc import server
-from tests.support.served_broker import serving
 
 HOUR = 3600
 
@@ -121,21 +119,3 @@ def test_the_synchronous_producer_schedules_in_its_transaction(three: LocalClust
                 assert producer.cancel("without-a-loop", "committed")
                 raise ZeroDivisionError
         assert [each.id for each in client.admin.list_scheduled("without-a-loop")] == ["committed"]
-
-
-async def test_an_older_broker_refuses_it_and_schedules_nothing(tmp_path, monkeypatch) -> None:
-    services = server.services
-
-    def older(broker, direct, tunnels):
-        found = services(broker, direct, tunnels)
-        del found[scheduling.SCHEDULES.full_name]["ScheduleInTransaction"]
-        return found
-
-    monkeypatch.setattr(server, "services", older)
-    async with serving(tmp_path) as broker, millpond.connect(broker.address) as client:
-        await client.admin.create_topic("t", partitions=1)
-        async with client.producer(transactional_id="x") as producer:
-            with pytest.raises(UnsupportedFormat):
-                async with producer.transaction():
-                    await producer.schedule("t", b"", delay=HOUR)
-        assert await waiting(client, "t") == {}

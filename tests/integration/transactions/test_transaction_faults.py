@@ -1,16 +1,14 @@
-"""Transactions that are unusual: over very many partitions, with a topic that goes meanwhile, with a record
-that is refused, and at a broker of an earlier version.
+"""Transactions that are unusual: over very many partitions, with a topic that goes meanwhile, and with a
+record that is refused.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from millpond import TopicPartition
-from millpond._transport.connection.channel import Link
 from millpond.errors import TransactionAborted
 from millpond.gateways import transaction_delegate
 from millpond.testing import LocalCluster
@@ -86,31 +84,3 @@ async def test_nothing_of_a_transaction_counts_if_a_broker_refuses_one_of_its_re
                     await producer.enqueue("orders", b"%d" % number, partition=number)
         assert sorted(await read(client, "orders"), key=str) == [b"0", b"1", b"2"]
         assert await read(client, "settings") == []
-
-
-async def test_a_broker_without_the_stream_for_ends_is_asked_by_calls(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """An earlier version refuses the method."""
-    refused = []
-    stream = Link.stream
-
-    def without_ends(self: Link, service: Any, method: str) -> Any:
-        if method != "EndEach":
-            return stream(self, service, method)
-        refused.append(method)
-        return self._channel.current(is_late=False).stream_stream(
-            f"/{service.full_name}/Unknown",
-            request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=bytes,
-        )(metadata=())
-
-    monkeypatch.setattr(Link, "stream", without_ends)
-    async with asyncio.timeout(60), LocalCluster() as cluster, cluster.client() as client:
-        await client.admin.create_topic("orders", partitions=3)
-        async with client.producer(transactional_id="x") as producer:
-            for number in range(5):
-                async with producer.transaction():
-                    await producer.enqueue("orders", b"%d" % number)
-        assert sorted(await read(client, "orders"), key=str) == [b"%d" % number for number in range(5)]
-    assert refused == ["EndEach"], "it is not tried each time"

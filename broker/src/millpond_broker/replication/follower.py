@@ -227,9 +227,6 @@ class Following:
                 log.adopt_settled(push.settled_below)
             if push.compacted_to:
                 log.adopt_compacted(push.compacted_to)
-            elif push.compacted_to is None and log.options.compaction is not None:
-                # An older leader does not say how far it has compacted, but never passes its high watermark.
-                log.adopt_compacted(push.high_watermark)
             if not log.prepare_replica(parsed):
                 self._is_push_waiting = True
                 self._callbacks.request_writes()

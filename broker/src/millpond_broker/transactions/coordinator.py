@@ -503,7 +503,7 @@ class Transactions:
                 has_ended=self._has_ended,
                 tell_group=self._tell_group,
                 leadership=lambda: leadership_of(metadata.image, *partition.key, leader_epoch),
-                leadership_of=self._storable_leadership_of,
+                leadership_of=lambda topic_id, number: latest_leadership(metadata.image, topic_id, number),
                 role=lambda: metadata.image.role,
             )
 
@@ -519,11 +519,6 @@ class Transactions:
                 self._tasks.create_task(self._expire_delegated(), name="time-outs of delegated transactions")
         finally:
             await self._others.close()
-
-    def _storable_leadership_of(self, topic_id: bytes, number: int) -> Leadership | None:
-        """Return a partition's leadership for the machine to store, as `LeadershipOf` describes."""
-        image = self._metadata.image
-        return latest_leadership(image, topic_id, number)
 
     async def _expire_delegated(self) -> None:
         """Ask about delegated transactions as a partition does, so that empty ones time out too."""

@@ -127,7 +127,7 @@ def findings(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
     for group in figures.groups:
         yield from _of_group(group)
     if not figures.complete:
-        cause = "A broker does not answer in time or runs an earlier version, or a partition has no leader."
+        cause = "A broker does not answer in time, or a partition has no leader."
         yield Finding("not_measured", "warning", "Some figures are missing.", cause, 1)
 
 

@@ -94,7 +94,7 @@ async def learn_rights(call: KafkaCall, flag: str) -> None:
         return
     with suppress(MillpondError):
         identity = await (await call.caller.cluster.client()).admin.identify(timeout=ASK_SECONDS)
-        known.rights = (EVERYTHING,) if identity.rights is None else identity.rights
+        known.rights = identity.rights
     known.asked_at = now
 
 

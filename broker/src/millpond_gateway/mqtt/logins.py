@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import millpond
-from millpond.errors import BrokerNotReady, InvalidConfig, MillpondError, Unauthenticated, UnsupportedFormat
+from millpond.errors import BrokerNotReady, InvalidConfig, MillpondError, Unauthenticated
 from millpond.gateways import TICKETS_MAX, Login, check_logins, view_of
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.errors import is_transient
@@ -45,17 +45,12 @@ class Logins:
         """Logins from a version of the metadata below this one may be outdated."""
 
     async def open(self) -> None:
-        """Ask for the pool's own rights. Older brokers cannot report them. The pool then assumes that it has
-        all rights, and the brokers refuse what is not allowed.
-        """
-        try:
-            self.own = (await check_logins(self._client)).own
-        except UnsupportedFormat:
-            self.own = UNRESTRICTED
+        """Ask for the pool's own rights."""
+        self.own = (await check_logins(self._client)).own
 
-    async def check(self, credential: Credential) -> Login | None:
-        """Return a client's login, or None if the brokers are too old to tell. Raises Unauthenticated, and
-        BrokerNotReady while too many clients wait for their check.
+    async def check(self, credential: Credential) -> Login:
+        """Return a client's login. Raises Unauthenticated, and BrokerNotReady while too many clients wait for
+        their check.
         """
         try:
             async with asyncio.timeout(TURN_SECONDS):
@@ -66,8 +61,6 @@ class Logins:
             found = await check_logins(self._client, token=credential.token, user=credential.user)
         except InvalidConfig as error:
             raise Unauthenticated(reason=error.reason) from None
-        except UnsupportedFormat:
-            return None
         finally:
             self._checking.release()
         (login,) = found.logins
@@ -92,13 +85,11 @@ class Logins:
                     own, _, self._changed_version = await check_logins(self._client)
                     version, asked_at = seen, loop.time()
                 await self._check_again(clients())
-            except UnsupportedFormat:
-                version, asked_at = seen, loop.time()
             except MillpondError as error:
                 if not is_transient(error):
                     raise
                 _log.debug("the rights of MQTT clients cannot be checked for now: %s", error)
-            if self.own is not UNRESTRICTED and _rights_of(own) != _rights_of(self.own):
+            if _rights_of(own) != _rights_of(self.own):
                 raise BrokerNotReady(reason="the rights of the connection to the cluster have changed")
 
     async def _check_again(self, clients: Iterable[Connection]) -> None:

@@ -20,7 +20,7 @@ _SETTLING: Final = ("/$ack", "/$nack", "/$reject")
 
 def may(login: Login, operation: str, topic: str) -> bool:
     """Whether a login allows an operation on one of the cluster's topics that hold MQTT's data."""
-    # "read" includes "view", and older brokers report only "read".
+    # "read" includes "view".
     if operation == "view" and may(login, "read", topic):
         return True
     return login.is_unrestricted or f"{operation} {topic}" in login.allowed

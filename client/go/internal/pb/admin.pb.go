@@ -2082,7 +2082,7 @@ type AlterQueueRequest struct {
 	// Whether to create the queue if the topic has none with this name.
 	MayCreate bool `protobuf:"varint,5,opt,name=may_create,json=mayCreate,proto3" json:"may_create,omitempty"`
 	// Keys of `set` whose values apply only if neither the queue's own settings nor the topic's queue defaults
-	// have that key. Older brokers ignore this.
+	// have that key.
 	Fallbacks     []string `protobuf:"bytes,6,rep,name=fallbacks,proto3" json:"fallbacks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

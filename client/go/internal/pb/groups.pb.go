@@ -463,7 +463,7 @@ type JoinGroup struct {
 	Assignor string `protobuf:"bytes,8,opt,name=assignor,proto3" json:"assignor,omitempty"`
 	// Absent: 10,000.
 	SessionMs *uint32 `protobuf:"varint,9,opt,name=session_ms,json=sessionMs,proto3,oneof" json:"session_ms,omitempty"`
-	// The member's host name and process id, for operators. Ignored below feature level 24.
+	// The member's host name and process id, for operators.
 	Host          string `protobuf:"bytes,10,opt,name=host,proto3" json:"host,omitempty"`
 	Pid           uint32 `protobuf:"varint,11,opt,name=pid,proto3" json:"pid,omitempty"`
 	unknownFields protoimpl.UnknownFields

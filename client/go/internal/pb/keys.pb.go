@@ -98,8 +98,7 @@ type KeyRequest struct {
 	// The ids of waiting reads to cancel.
 	Cancel []uint64 `protobuf:"varint,3,rep,packed,name=cancel,proto3" json:"cancel,omitempty"`
 	// Requests a response, even if there are no results.
-	Ping bool `protobuf:"varint,4,opt,name=ping,proto3" json:"ping,omitempty"`
-	// Requires feature level 15. Older brokers ignore commands, and never return results for them.
+	Ping          bool           `protobuf:"varint,4,opt,name=ping,proto3" json:"ping,omitempty"`
 	Commands      []*JobCommands `protobuf:"bytes,5,rep,name=commands,proto3" json:"commands,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

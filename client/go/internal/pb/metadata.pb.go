@@ -277,7 +277,7 @@ type ClusterMetadata struct {
 	Topics       []*Topic  `protobuf:"bytes,5,rep,name=topics,proto3" json:"topics,omitempty"`
 	// The largest batch that a broker accepts.
 	BatchBytesMax uint32 `protobuf:"varint,6,opt,name=batch_bytes_max,json=batchBytesMax,proto3" json:"batch_bytes_max,omitempty"`
-	// The id of the responding broker. 0: it is too old to report this, and the next two fields are unknown.
+	// The id of the responding broker.
 	ToldBy uint32 `protobuf:"varint,7,opt,name=told_by,json=toldBy,proto3" json:"told_by,omitempty"`
 	// The time since the broker last heard from the controller. Its metadata may be stale by this much.
 	UnheardMs int64 `protobuf:"varint,8,opt,name=unheard_ms,json=unheardMs,proto3" json:"unheard_ms,omitempty"`
@@ -285,7 +285,7 @@ type ClusterMetadata struct {
 	// broker knowing. Another broker may have newer metadata; if none does, no majority of the voters can reach
 	// each other, and the metadata cannot change.
 	OutOfTouch bool `protobuf:"varint,9,opt,name=out_of_touch,json=outOfTouch,proto3" json:"out_of_touch,omitempty"`
-	// The responding broker's problems, most urgent first. Older brokers never report any.
+	// The responding broker's problems, most urgent first.
 	Troubles []*Trouble `protobuf:"bytes,10,rep,name=troubles,proto3" json:"troubles,omitempty"`
 	// The caller's tenant. A name such as `orders` in the caller's requests is TENANT.orders inside the
 	// cluster. Use the full name to compute which partition of an internal topic holds a group or a scheduled
@@ -293,7 +293,7 @@ type ClusterMetadata struct {
 	Tenant string `protobuf:"bytes,11,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// The feature level that a tool must support to read all settings; see `current_feature_level`.
 	FeatureLevel uint32 `protobuf:"varint,12,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	// The cluster's time in ms since 1970. 0: the responding broker is too old to report it.
+	// The cluster's time in ms since 1970.
 	NowMs int64 `protobuf:"varint,13,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
 	// Whether the responding broker is configured to keep the feature level from rising. Set only by Describe.
 	HoldsFeatureLevel bool `protobuf:"varint,14,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
@@ -601,8 +601,7 @@ type Broker struct {
 	Voter bool `protobuf:"varint,7,opt,name=voter,proto3" json:"voter,omitempty"`
 	// Whether the broker is excluded from getting replicas of new partitions.
 	Leaving bool `protobuf:"varint,8,opt,name=leaving,proto3" json:"leaving,omitempty"`
-	// A random number that changes each time the broker starts, like `ListOffsetsResponse.broker_start`. 0: the
-	// responding broker runs an older version.
+	// A random number that changes each time the broker starts, like `ListOffsetsResponse.broker_start`.
 	Start         uint64 `protobuf:"fixed64,9,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

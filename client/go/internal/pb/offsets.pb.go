@@ -84,12 +84,11 @@ type OffsetQuery struct {
 	WithReplicas bool `protobuf:"varint,7,opt,name=with_replicas,json=withReplicas,proto3" json:"with_replicas,omitempty"`
 	// Return in `offset` the position that is this many records after `next_offset`, or after the log start if
 	// that is absent. A negative value moves backward. Transaction markers and aborted records are not counted.
-	// Older brokers return no offset.
 	Shift *int64 `protobuf:"varint,8,opt,name=shift,proto3,oneof" json:"shift,omitempty"`
 	// Also return the size of the log.
 	WithSize bool `protobuf:"varint,9,opt,name=with_size,json=withSize,proto3" json:"with_size,omitempty"`
 	// The leader epoch stored with `next_offset`. If the log has since lost records before `next_offset`, the
-	// response has `diverged_at`, and counts from there. Older brokers ignore this.
+	// response has `diverged_at`, and counts from there.
 	LeaderEpoch *int32 `protobuf:"varint,10,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	// Milliseconds UTC. Also return `end_of_earlier` for this time.
 	EarlierThan   *int64 `protobuf:"varint,11,opt,name=earlier_than,json=earlierThan,proto3,oneof" json:"earlier_than,omitempty"`
@@ -209,7 +208,7 @@ type ListOffsetsResponse struct {
 	// One per query, in request order.
 	Offsets []*PartitionOffsets `protobuf:"bytes,1,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	// A random number that changes each time this broker starts. Unlike a leader epoch, it is not reused after
-	// a disk is restored from an earlier copy. 0: the broker runs an older version.
+	// a disk is restored from an earlier copy.
 	BrokerStart   uint64 `protobuf:"fixed64,2,opt,name=broker_start,json=brokerStart,proto3" json:"broker_start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -268,14 +267,14 @@ type PartitionOffsets struct {
 	Offset *int64       `protobuf:"varint,4,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
 	Error  *ErrorDetail `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	// The age of the first record at or after next_offset, in milliseconds. 0: there is none below the high
-	// watermark. Absent: the query had no next_offset, or the broker runs an older version.
+	// watermark. Absent: the query had no next_offset.
 	WaitingMs *int64 `protobuf:"varint,6,opt,name=waiting_ms,json=waitingMs,proto3,oneof" json:"waiting_ms,omitempty"`
-	// One per offset in the query's `written`, up to 200 per response. Empty: the broker runs an older version.
+	// One per offset in the query's `written`, up to 200 per response.
 	Written []*WrittenTimes `protobuf:"bytes,7,rep,name=written,proto3" json:"written,omitempty"`
 	// The number of records from next_offset up to the high watermark, excluding transaction markers and
 	// aborted records. Absent in the same cases as waiting_ms.
 	WaitingRecords *int64 `protobuf:"varint,8,opt,name=waiting_records,json=waitingRecords,proto3,oneof" json:"waiting_records,omitempty"`
-	// The last stable offset: no transaction below it is open. Absent: the broker runs an older version.
+	// The last stable offset: no transaction below it is open.
 	LastStable *int64 `protobuf:"varint,9,opt,name=last_stable,json=lastStable,proto3,oneof" json:"last_stable,omitempty"`
 	// Each replica's log end as known to the leader, by broker id.
 	ReplicaEnds map[uint32]int64 `protobuf:"bytes,10,rep,name=replica_ends,json=replicaEnds,proto3" json:"replica_ends,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
@@ -283,13 +282,11 @@ type PartitionOffsets struct {
 	// transaction. They become readable once the transactions before them have ended.
 	HeldRecords int64 `protobuf:"varint,11,opt,name=held_records,json=heldRecords,proto3" json:"held_records,omitempty"`
 	// There are no records from next_offset up to this offset. The broker may stop early in a long gap; query
-	// again from this offset to continue. Absent: the query had no next_offset, or the broker runs an older
-	// version.
+	// again from this offset to continue. Absent: the query had no next_offset.
 	NextRecord *int64 `protobuf:"varint,12,opt,name=next_record,json=nextRecord,proto3,oneof" json:"next_record,omitempty"`
-	// The size of the leader's log. Absent: the query had no with_size, or the broker runs an older version.
+	// The size of the leader's log. Absent: the query had no with_size.
 	SizeBytes *int64 `protobuf:"varint,13,opt,name=size_bytes,json=sizeBytes,proto3,oneof" json:"size_bytes,omitempty"`
-	// The leader epoch at log_start, high_watermark and offset, by offset. Empty: the broker runs an older
-	// version.
+	// The leader epoch at log_start, high_watermark and offset, by offset.
 	Epochs map[int64]int32 `protobuf:"bytes,14,rep,name=epochs,proto3" json:"epochs,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Set if the log has lost records that preceded next_offset in the query's leader_epoch: the offset at
 	// which the loss starts.

@@ -415,13 +415,11 @@ type ProduceResult struct {
 	BaseOffset int64        `protobuf:"varint,2,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
 	Error      *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// The timestamp that the broker gave the batch's records, in milliseconds UTC. Absent: they keep the
-	// producer's timestamps, or the batch was a duplicate, or the broker runs an older version.
+	// producer's timestamps, or the batch was a duplicate.
 	AppendTime *int64 `protobuf:"varint,4,opt,name=append_time,json=appendTime,proto3,oneof" json:"append_time,omitempty"`
-	// The partition's first offset when the batch was appended. Absent: there is an error, or the broker runs
-	// an older version.
+	// The partition's first offset when the batch was appended. Absent: there is an error.
 	LogStart *int64 `protobuf:"varint,5,opt,name=log_start,json=logStart,proto3,oneof" json:"log_start,omitempty"`
-	// The epoch of the leader that acknowledged the batch. Also 0 if there is an error, or if the broker runs
-	// an older version.
+	// The epoch of the leader that acknowledged the batch. Also 0 if there is an error.
 	LeaderEpoch   int32 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -339,7 +339,7 @@ type Worker struct {
 	// With ORDER_KEY, messages without a key do not wait for each other.
 	KeylessFree bool `protobuf:"varint,8,opt,name=keyless_free,json=keylessFree,proto3" json:"keyless_free,omitempty"`
 	// "key" or "header:NAME": what to group messages by for fair scheduling, in which the groups take turns.
-	// Applies only if the queue has neither a `fair` setting nor an order. Requires feature level 11.
+	// Applies only if the queue has neither a `fair` setting nor an order.
 	Fair string `protobuf:"bytes,9,opt,name=fair,proto3" json:"fair,omitempty"`
 	// The weight of this stream's priority. Priorities share a rate limit in proportion to their weights. 0:
 	// the default.
@@ -790,7 +790,7 @@ type Limit struct {
 	// Chosen by the workers, such as a hash of a name.
 	Key   uint64 `protobuf:"fixed64,1,opt,name=key,proto3" json:"key,omitempty"`
 	Slots uint32 `protobuf:"varint,2,opt,name=slots,proto3" json:"slots,omitempty"`
-	// How many messages may get a slot per second, from 1e-7 to 1e6. 0: no limit. Requires feature level 11.
+	// How many messages may get a slot per second, from 1e-7 to 1e6. 0: no limit.
 	Rate          float64 `protobuf:"fixed64,3,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1030,7 +1030,7 @@ type LeasedMessages struct {
 	WaitMs uint64 `protobuf:"varint,8,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Messages whose timestamps are older than this have expired. 0: the queue has no time to live.
 	TtlMs uint64 `protobuf:"varint,9,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Whether a failure of this attempt is final. Absent: the broker is too old to report this.
+	// Whether a failure of this attempt is final.
 	Last *bool `protobuf:"varint,10,opt,name=last,proto3,oneof" json:"last,omitempty"`
 	// For a worker with `follows_order`: the order to enforce, which is the stricter of the worker's and the
 	// queue's.
@@ -1464,19 +1464,17 @@ type DescribeWorkResponse struct {
 	Settled uint64 `protobuf:"varint,9,opt,name=settled,proto3" json:"settled,omitempty"`
 	// No new messages are leased, because 10,000 are in flight, or waiting to be posted as dead letters.
 	Full bool `protobuf:"varint,10,opt,name=full,proto3" json:"full,omitempty"`
-	// Whether a worker of the group has ever consumed from this partition. Absent: the broker is too old to
-	// report this.
+	// Whether a worker of the group has ever consumed from this partition.
 	Begun *bool `protobuf:"varint,11,opt,name=begun,proto3,oneof" json:"begun,omitempty"`
 	// Dead letters waiting to be posted. In `<topic>.dlq`: the retained dead letters, of any group, that this
-	// group has not settled. Absent: the broker is too old to report this.
+	// group has not settled.
 	DeadHere *uint64 `protobuf:"varint,12,opt,name=dead_here,json=deadHere,proto3,oneof" json:"dead_here,omitempty"`
 	// Whether records were deleted from the beginning of this partition.
 	Trimmed bool `protobuf:"varint,13,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	// How many of the `ready` and `waiting` messages the queue's filter may still reject. If 0, both counts are
 	// final.
 	Unjudged uint64 `protobuf:"varint,14,opt,name=unjudged,proto3" json:"unjudged,omitempty"`
-	// How many messages a `Change` with the request's `reopen` would reopen. Absent: the broker is too old to
-	// report this, or this is a dead-letter topic.
+	// How many messages a `Change` with the request's `reopen` would reopen. Absent in a dead-letter topic.
 	Reopenable    *uint64 `protobuf:"varint,15,opt,name=reopenable,proto3,oneof" json:"reopenable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1884,7 +1882,7 @@ type ListedWork struct {
 	// When the message may be leased again, in ms since 1970. 0: it is not waiting.
 	DueMs    uint64 `protobuf:"varint,4,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	WorkerId string `protobuf:"bytes,5,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
-	// The leader epoch to send with `offset` in a `Change` or `Cancel` request. Older brokers omit it.
+	// The leader epoch to send with `offset` in a `Change` or `Cancel` request.
 	LeaderEpoch   *uint32 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2139,13 +2137,12 @@ type CancelWorkRequest struct {
 	// How long to wait for the holder to release the message: up to 2 s.
 	WaitMs uint64 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Up to 10,000 offsets to cancel, instead of `offset`. Messages that may be held or have already finished
-	// are skipped. Older brokers know only `offset`, so set it beyond the end of any log to make them reject
-	// the request.
+	// are skipped.
 	Offsets []uint64 `protobuf:"varint,6,rep,packed,name=offsets,proto3" json:"offsets,omitempty"`
 	// The expected key for each of `offsets`. A message with a different key is skipped.
 	Keys [][]byte `protobuf:"bytes,7,rep,name=keys,proto3" json:"keys,omitempty"`
 	// The leader epoch in which the message at `offset` was found. If the log has since lost the message, it
-	// counts as settled. Older brokers ignore this.
+	// counts as settled.
 	LeaderEpoch   *uint32 `protobuf:"varint,8,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2323,10 +2320,10 @@ type ChangeWorkRequest struct {
 	Settle []*OffsetRange `protobuf:"bytes,4,rep,name=settle,proto3" json:"settle,omitempty"`
 	// Settled messages to deliver again. In `<topic>.dlq`: dead letters that the group has not settled there.
 	Reopen []*OffsetRange `protobuf:"bytes,5,rep,name=reopen,proto3" json:"reopen,omitempty"`
-	// In `<topic>.dlq`: make `settle` skip dead letters that have been redriven. Older brokers ignore this.
+	// In `<topic>.dlq`: make `settle` skip dead letters that have been redriven.
 	SparesRedriven bool `protobuf:"varint,6,opt,name=spares_redriven,json=sparesRedriven,proto3" json:"spares_redriven,omitempty"`
 	// The leader epoch in which these messages were listed or read. Offsets whose records the log has since
-	// lost are skipped, because they may now belong to other messages. Older brokers ignore this.
+	// lost are skipped, because they may now belong to other messages.
 	LeaderEpoch *uint32 `protobuf:"varint,7,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
 	// Up to 500 offsets of failed messages to retry now. Cannot be combined with `settle` or `reopen`. Rejected
 	// while an ordered queue has workers.
@@ -2426,7 +2423,7 @@ type ChangeWorkResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Settled  uint64                 `protobuf:"varint,1,opt,name=settled,proto3" json:"settled,omitempty"`
 	Reopened uint64                 `protobuf:"varint,2,opt,name=reopened,proto3" json:"reopened,omitempty"`
-	// Absent: the request had no `retry`, or the broker is too old and has ignored it.
+	// Absent: the request had no `retry`.
 	Retried       *uint64 `protobuf:"varint,3,opt,name=retried,proto3,oneof" json:"retried,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -322,7 +322,7 @@ type MessageToSchedule_Cancel struct {
 }
 
 type MessageToSchedule_ExpiringCron struct {
-	// Like `cron`, with a time to live. It is a separate field so that older brokers reject it.
+	// Like `cron`, with a time to live.
 	ExpiringCron *ExpiringCronTimes `protobuf:"bytes,11,opt,name=expiring_cron,json=expiringCron,proto3,oneof"`
 }
 

@@ -41,7 +41,7 @@ type ScheduleServiceClient interface {
 	// Returns once the messages are durable. Either all of them are scheduled or none is.
 	Schedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*ScheduleResponse, error)
 	// Like `Schedule`, but the messages take effect only if the transaction commits and lists this partition as
-	// written. It is a separate method so that older brokers reject it.
+	// written.
 	ScheduleInTransaction(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*ScheduleResponse, error)
 	Cancel(ctx context.Context, in *CancelScheduledRequest, opts ...grpc.CallOption) (*CancelScheduledResponse, error)
 	// Returns one message. If the message may be in flight to its topic, the response waits until it has
@@ -128,7 +128,7 @@ type ScheduleServiceServer interface {
 	// Returns once the messages are durable. Either all of them are scheduled or none is.
 	Schedule(context.Context, *ScheduleRequest) (*ScheduleResponse, error)
 	// Like `Schedule`, but the messages take effect only if the transaction commits and lists this partition as
-	// written. It is a separate method so that older brokers reject it.
+	// written.
 	ScheduleInTransaction(context.Context, *ScheduleRequest) (*ScheduleResponse, error)
 	Cancel(context.Context, *CancelScheduledRequest) (*CancelScheduledResponse, error)
 	// Returns one message. If the message may be in flight to its topic, the response waits until it has

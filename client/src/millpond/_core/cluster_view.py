@@ -141,7 +141,7 @@ class ClusterView(NamedTuple):
     tenant: str = ""
     """The tenant of this client. Brokers prefix the names of its topics and groups: see `full_name`."""
     feature_level: int = 0
-    """What all brokers support. It is 0 if the broker that was asked is too old to report it."""
+    """What all brokers support."""
     definitions_level: int = 0
     """The feature level that a client must support to understand all the settings in use."""
 

@@ -194,10 +194,8 @@ class ClusterStatus:
     """Whether the status is up to date. False if no reachable broker has heard from a controller within the
     session timeout, or if all of them are `behind`.
     """
-    told_by: int | None
-    """The ID of the broker that reported this status. None if that broker is too old to report its ID, in
-    which case `current` is unreliable.
-    """
+    told_by: int
+    """The ID of the broker that reported this status."""
     unheard_seconds: float
     """Seconds since that broker last heard from the controller."""
     silent: Mapping[int, str]
@@ -211,13 +209,9 @@ class ClusterStatus:
     behind: bool = False
     """Whether this client has already seen newer metadata, from brokers that no longer respond."""
     troubles: Mapping[int, tuple[Trouble, ...]] = field(default_factory=dict)
-    """The health problems that each broker reports, such as a full disk or a damaged log, by broker ID. Older
-    brokers report none.
-    """
-    feature_level: int | None = None
-    """The cluster's feature level, which rises after an upgrade. None if the broker is too old to
-    report it.
-    """
+    """The health problems that each broker reports, such as a full disk or a damaged log, by broker ID."""
+    feature_level: int = 0
+    """The cluster's feature level, which rises after an upgrade."""
     feature_level_held_by: tuple[int, ...] = ()
     """The IDs of the responding brokers that have `MILLPOND_HOLD_FEATURE_LEVEL` set."""
     tolerance: FaultTolerance | None = None
@@ -391,11 +385,7 @@ class Admin(
         return [_topic_description(topic) for topic in topics if internal or not is_reserved_name(topic.name)]
 
     async def topic_settings(self, *, timeout: Duration | None = None) -> list[TopicSetting]:
-        """List the settings that a topic's `config` accepts, with their defaults.
-
-        Raises:
-            UnsupportedFormat: The broker is too old to list its settings.
-        """
+        """List the settings that a topic's `config` accepts, with their defaults."""
         return [
             TopicSetting(
                 name=it.key, default=it.default_value, description=it.description, choices=tuple(it.choices)

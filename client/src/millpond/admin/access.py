@@ -39,16 +39,14 @@ class Identity(AsDict):
     roles: tuple[str, ...]
     tenant: str
     """The principal's tenant. Empty if it has none."""
-    secured: bool | None = field(default=None, compare=False)
-    """Whether the cluster enforces permissions. None if the broker is too old to report it."""
-    rights: tuple[tuple[str, str], ...] | None = field(default=None, compare=False)
+    secured: bool = field(default=False, compare=False)
+    """Whether the cluster enforces permissions."""
+    rights: tuple[tuple[str, str], ...] = field(default=(), compare=False)
     """The client's permissions, as pairs such as `("read", "topic:orders*")`, with resources named as its
-    tenant sees them. None if the broker is too old to report them.
+    tenant sees them.
     """
     expires_in: float | None = field(default=None, compare=False)
-    """Seconds until the client's token expires. None if there is no expiry, or the broker is too old to
-    report it.
-    """
+    """Seconds until the client's token expires. None if there is no expiry."""
     groups: tuple[str, ...] = field(default=(), compare=False)
     """The groups that the client's identity provider has assigned to it."""
 
@@ -94,15 +92,14 @@ class AccessAdmin:
     async def identify(self, *, timeout: Duration | None = None) -> Identity:
         """Return the identity under which the brokers have authenticated this client."""
         found = await calls.identify(self._connection, self._connection.deadline(timeout))
-        knows = found.HasField("secured")
         return Identity(
             name=found.name,
             kind=found.kind,
             roles=tuple(found.roles),
             tenant=found.tenant,
             groups=tuple(found.groups),
-            secured=found.secured if knows else None,
-            rights=tuple((each.operation, each.resource) for each in found.rights) if knows else None,
+            secured=found.secured,
+            rights=tuple((each.operation, each.resource) for each in found.rights),
             expires_in=found.expires_in_ms / 1000 if found.HasField("expires_in_ms") else None,
         )
 

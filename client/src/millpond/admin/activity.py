@@ -485,7 +485,7 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any], now_ms: int) -> Q
     # `dead` still counts dead letters that were deleted from their topic, or that were retried or purged on a
     # broker whose share is missing. `dead_max` counts neither.
     is_trimmed = any(each.has_deleted_letters for each in shares)
-    if (is_trimmed or queue.settings.dead_letter) and all(each.HasField("dead_max") for each in shares):
+    if is_trimmed or queue.settings.dead_letter:
         dead = min(dead, sum(each.dead_max for each in shares))
     return QueueFigures(
         topic=queue.topic,

@@ -23,8 +23,7 @@ class QueueDemand:
     group: str
     demand: int | None
     """The number of messages that workers hold, plus those that could start now. While the queue is paused,
-    only the former count. None if a partition could not be counted because its leader is unavailable or runs
-    an older release.
+    only the former count. None if a partition could not be counted because its leader is unavailable.
     """
     running: int
     """The number of messages that workers hold."""

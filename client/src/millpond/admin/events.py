@@ -47,7 +47,6 @@ class EventAdmin:
 
         Raises:
             ClusterUnavailable: No broker responded in time.
-            UnsupportedFormat: The brokers are too old to keep events.
             InvalidRequest: `limit` or `partitions_max` is not a non-negative integer.
         """
         _check_counts(limit=limit, partitions_max=partitions_max)
@@ -74,7 +73,6 @@ class EventAdmin:
 
         Raises:
             ClusterUnavailable: No broker responded to the first request in time.
-            UnsupportedFormat: The brokers are too old to keep events.
             InvalidRequest: `limit` or `partitions_max` is not a non-negative integer.
         """
         _check_counts(limit=limit, partitions_max=partitions_max)

@@ -91,10 +91,8 @@ class GroupOffset:
     """The offset that the partition's next record will get."""
     lag_records: int
     """The number of records that the group has not committed."""
-    lag_seconds: float | None
-    """The age of the first uncommitted record, by its timestamp, or 0 if there is none. `None` if the
-    partition's leader runs an older version.
-    """
+    lag_seconds: float
+    """The age of the first uncommitted record, by its timestamp, or 0 if there is none."""
     held_up: HeldUp | None = None
     """The open transaction that keeps the group from reading to the end, if any."""
 
@@ -291,10 +289,7 @@ class GroupAdmin:
                 questions[key] = _asked_from(question, committed.get(key))._replace(shift=records)
         answers = await list_offsets(self._connection, questions.values(), deadline)
         _check_not_a_time(to, topic, answers)
-        offsets = {
-            key: _reset_target_offset(answer, to, shift, committed.get(key))
-            for key, answer in answers.items()
-        }
+        offsets = {key: _reset_target_offset(answer, to, shift) for key, answer in answers.items()}
         if not dry_run:
             wanted = {
                 (views[key.topic].topic_id, key.partition): Position(offset, answers[key].epoch_for(offset))
@@ -345,7 +340,7 @@ class GroupAdmin:
         stops = {
             key: end.last_stable
             for key, end in ends.items()
-            if end.last_stable is not None and (committed[key] or 0) <= end.last_stable < end.high_watermark
+            if (committed[key] or 0) <= end.last_stable < end.high_watermark
         }
         held_up = await self._blocking_transactions(topics, stops, deadline) if stops else {}
         return tuple(
@@ -354,8 +349,8 @@ class GroupAdmin:
                 partition=key.partition,
                 committed=committed[key],
                 log_end=end.log_end,
-                lag_records=_lag_in_records(end, committed[key] or 0),
-                lag_seconds=None if end.waiting_ms is None else end.waiting_ms / 1000,
+                lag_records=end.waiting_records or 0,
+                lag_seconds=(end.waiting_ms or 0) / 1000,
                 held_up=held_up.get(key),
             )
             for key, end in sorted(ends.items())
@@ -408,13 +403,6 @@ def _resumed_at(position: Position | None, answer: OffsetAnswer) -> int | None:
     return position.next_offset if answer.diverged_at is None else answer.diverged_at
 
 
-def _lag_in_records(end: OffsetAnswer, next_offset: int) -> int:
-    """Return the leader's count of unread records, or for an older leader the difference of the offsets."""
-    if end.waiting_records is not None:
-        return end.waiting_records
-    return max(0, end.high_watermark - max(end.log_start, next_offset))
-
-
 def _check_not_a_time(to: object, topic: str, logs: Mapping[TopicPartition, OffsetAnswer]) -> None:
     """Reject a time that was given as an offset: clamping it would skip every unread record."""
     if not isinstance(to, int) or any(to <= log.log_end for log in logs.values()):
@@ -426,14 +414,10 @@ def _check_not_a_time(to: object, topic: str, logs: Mapping[TopicPartition, Offs
         )
 
 
-def _reset_target_offset(
-    answer: OffsetAnswer, to: object, shift: int | None, committed: Position | None
-) -> int:
+def _reset_target_offset(answer: OffsetAnswer, to: object, shift: int | None) -> int:
     """Return where a reset moves a group in one partition, clamped to the offsets that the log has."""
     if shift is not None and answer.offset is not None:
         wanted = answer.offset
-    elif shift is not None:  # a broker of an earlier version, which does not count records
-        wanted = (answer.log_start if committed is None else committed.next_offset) + shift
     elif isinstance(to, int):
         wanted = to
     elif isinstance(to, datetime):

@@ -54,9 +54,7 @@ class ClusterLoad(AsDict):
     brokers: tuple[BrokerLoad, ...]
     """The brokers that responded, sorted by ID."""
     silent: Mapping[int, str]
-    """The other brokers by ID, with the reason: they are down, slow, not ready, or too old to
-    measure load.
-    """
+    """The other brokers by ID, with the reason: they are down, slow or not ready."""
 
 
 class LoadAdmin:

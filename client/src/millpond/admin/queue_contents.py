@@ -218,7 +218,7 @@ class QueueContents(QueueAdmin):
         has_deleted = any(answer.trimmed for key, answer in found.items() if key.topic in dead)
         # A queue that keeps no dead letters counts the messages that it has dropped.
         lacks_letters = queue.settings.dead_letter and counts["dead"] > counts["dead_max"]
-        if (has_deleted or lacks_letters) and all(it.HasField("dead_here") for it in found.values()):
+        if has_deleted or lacks_letters:
             # "dead" still counts deleted dead letters.
             if not has_deleted:  # either a whole topic was deleted, or letters arrived during the count
                 pending = sum(answer.dead_here for key, answer in found.items() if key.topic not in dead)

@@ -244,7 +244,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         if not 0 <= offset < log.log_end:
             raise out_of_range(key, offset, log.log_start, log.log_end)
         # From here on, `place.log.high_watermark` is where readers stop: before any open transaction.
-        readable = log.high_watermark if log.last_stable is None else log.last_stable
+        readable = log.last_stable
         place = _MessageLocation(key, offset, view, log._replace(high_watermark=readable))
         record = None
         if log.log_start <= offset < readable:
@@ -506,7 +506,7 @@ def log_state(
             "replicating",
             f"it waits for broker {names}" if others else "it waits for the leader's disk",
         )
-    if log.last_stable is not None and offset >= log.last_stable:
+    if offset >= log.last_stable:
         return "replicated", (
             "readers wait for an open transaction, of this message or of one before it; "
             "`millpond transaction list` names it"

@@ -527,7 +527,7 @@ class Copier:
     def _is_compared(self, key: TopicPartition) -> bool:
         """Whether an earlier run has compared a copy under this leader, so that the log has only grown."""
         log = self._logs[key]
-        has_same_leader = bool(log.broker_start) and self._leaderships.get(key) == leadership_of(log)
+        has_same_leader = self._leaderships.get(key) == leadership_of(log)
         return has_same_leader and self._copies[key].end <= log.log_end
 
     async def _read(self, key: TopicPartition, reader: RecordReader, piece_bytes: int) -> None:

@@ -25,7 +25,7 @@ from millpond._transport.connection.connection import Connection
 from millpond.backup._concurrency import SMALL_AT_ONCE, run_bounded
 from millpond.backup._scope import Scope
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
+from millpond.wire.errors import CorruptBatch, MillpondError, OffsetOutOfRange
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.batch import decode_batch, parse_batch
 from millpond.wire.records.header import Attributes, parse_header
@@ -93,7 +93,7 @@ class LetterWatch:
         scope = self._scope
         if scope.is_deleted(key.topic) or not scope.is_readable(key):
             return False
-        with suppress(UnsupportedFormat), scope.outage.tolerated(key), scope.unless_deleted(key.topic):
+        with scope.outage.tolerated(key), scope.unless_deleted(key.topic):
             return await calls.has_arrived(self._connection, key, letters.producer_id, letters.sequence, None)
         return False
 

@@ -9,9 +9,7 @@ promotion names a topic that does not fit, and its readers over HTTP begin again
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import groupby
 
-from millpond._core.backup.companions import owners_first
 from millpond._core.backup.snapshot import TopicCopy
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup.calls import topic_of
@@ -47,9 +45,7 @@ async def complete_lineages(
         if not notes:
             without_room.append(name)
 
-    # Older brokers pass the notes of a topic on to its companions, so those come later.
-    for _, names in groupby(owners_first(topics), key=lambda name: name.count(".")):
-        await run_bounded(complete, names)
+    await run_bounded(complete, list(topics))
     return [
         f"{name} has no room to note its origin, so readers over HTTP get its records again"
         for name in sorted(without_room)

@@ -102,17 +102,15 @@ class ScheduledReader:
         earlier = self._earlier(number, stamp, topic_ids)
         if earlier is not None and earlier.described.stamp == stamp:
             return earlier
-        if earlier is None or not earlier.described.is_in_ranges:
+        if earlier is None:
             earlier = _Copy(ScheduledCopy(number), ())
         since = earlier.described.stamp.end if earlier.described.stamp else 0
         unused = [*zip(earlier.described.pages, earlier.pieces, strict=True)][::-1]
         found: list[tuple[Page, Piece]] = []
         seen = {*earlier.described.topics, *earlier.described.other_topics}
-        is_in_ranges = True
         offset = None
         while True:
             answer = await calls.read_scheduled(self._connection, number, offset, since)
-            is_in_ranges &= answer.HasField("offset")
             while unused and unused[-1][0].offset < answer.offset:
                 page, piece = unused.pop()
                 if page.offset >= answer.unchanged_from:
@@ -131,6 +129,5 @@ class ScheduledReader:
             pages=tuple(page for page, _ in found),
             topics=tuple(sorted(seen & topic_ids)),
             other_topics=tuple(sorted(seen - topic_ids)),
-            is_in_ranges=is_in_ranges,
         )
         return _Copy(described, tuple(piece for _, piece in found))

@@ -94,9 +94,7 @@ def _topics_of(session: CelerySession, queue: str) -> set[str]:
 
 
 def _log_ends(session: CelerySession, queue: str) -> dict[str, list[int | None]] | None:
-    """Return where the logs of a queue's topics end. None if a write is under way, or a leader does not say:
-    brokers before feature level 23 do not for a closed topic.
-    """
+    """Return where the logs of a queue's topics end. None if a write is under way, or an end is unknown."""
     admin = session.client.admin
     ends = {}
     for name in sorted(_topics_of(session, queue) & {topic.name for topic in admin.list_topics()}):

@@ -320,8 +320,6 @@ def _count_voters(status: ClusterStatus) -> _VoterCounts:
 def age_of(status: ClusterStatus) -> str:
     """Describe the source and the age of a status that is not current."""
     less = "is behind what other brokers reported before"
-    if status.told_by is None:
-        return f"a broker of an older version {less}"
     age = f"broker {status.told_by} has had no contact with a controller for {status.unheard_seconds:,.0f} s"
     return f"{age}, and {less}" if status.behind else age
 

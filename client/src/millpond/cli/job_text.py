@@ -126,7 +126,7 @@ def _unread_text(info: JobInfo) -> str | None:
     parts = [f"{counted(count, 'message')} on '{name}'" for name, count in info.unread_channels.items()]
     if len(parts) > CHANNELS_MAX:
         parts[CHANNELS_MAX:] = [f"and more on {counted(len(parts) - CHANNELS_MAX, 'other channel')}"]
-    return ", ".join(parts) or counted(info.unread_messages, "message")  # an earlier broker names no channels
+    return ", ".join(parts)
 
 
 def _print_children(info: JobInfo) -> None:

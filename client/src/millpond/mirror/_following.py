@@ -374,7 +374,7 @@ def _why_incomplete(copied: Copied) -> str:
         first, *others = copied.snapshot.missing
         return f"in the source, {first.text}" + (f" (and {len(others)} more)" if others else "")
     if copied.hold is not Hold.KEPT:
-        return "the source's brokers are too old for a consistent copy; upgrade them"
+        return "in the source, commits could not be paused"
     if copied.doubt:
         return f"in the source, {copied.doubt}"
     return ""

@@ -132,11 +132,7 @@ class Admin:
         timeout: Seconds to wait. None uses the client's timeout.
     """
     topic_settings = _as_blocking(asyncio_admin.Admin.topic_settings)
-    """List the settings that a topic's `config` accepts, with their defaults.
-
-    Raises:
-        UnsupportedFormat: The broker is too old to list its settings.
-    """
+    """List the settings that a topic's `config` accepts, with their defaults."""
     alter_topic = _as_blocking(asyncio_admin.Admin.alter_topic)
     """Add partitions to a topic or change its settings.
 
@@ -480,7 +476,6 @@ class Admin:
 
     Raises:
         ClusterUnavailable: No broker responded in time.
-        UnsupportedFormat: The brokers are too old to keep events.
         InvalidRequest: `limit` or `partitions_max` is not a non-negative integer.
     """
     load = _as_blocking(asyncio_admin.Admin.load)
@@ -573,7 +568,6 @@ class Admin:
 
     Raises:
         UnknownTopic: The topic does not exist.
-        UnsupportedFormat: Not all brokers have been upgraded to support this call.
     """
     list_offsets = _as_blocking(asyncio_admin.Admin.list_offsets)
     """Return each partition's offset at its beginning, at its end, or at a given time.

@@ -279,8 +279,6 @@ def test_a_status_older_than_one_already_seen_is_reported() -> None:
         "broker 1 has had no contact with a controller for 0 s, and is behind what other brokers reported"
         " before, so this may be out of date"
     )
-    old = replace(told(THREE, topic(WELL), behind=True), told_by=None)
-    assert "None" not in problems_of(old)[0].line
 
 
 def test_voters_that_answer_and_have_no_controller_do_not_reach_each_other() -> None:

@@ -57,7 +57,7 @@ class FetchPosition:
     lacks_keys_below: int = 0
     """The follower lacks the producers or the idempotency keys from below this offset (rules 16 and 71)."""
     lacks_producers: bool = False
-    """The follower lacks producers, and not only keys. Older versions fetch only keys, and never set this."""
+    """The follower lacks producers, and not only keys."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the report --------------------------
@@ -154,9 +154,8 @@ class Push(NamedTuple):
     """
     cleaned_to: int = 0
     """How far the leader has compacted, if the batches begin before `settled_below` (rule 43)."""
-    compacted_to: int | None = 0
-    """The leader's `Log.compacted_to` if the batches begin before that offset, and otherwise 0. None if the
-    leader runs a version that does not send it."""
+    compacted_to: int = 0
+    """The leader's `Log.compacted_to` if the batches begin before that offset, and otherwise 0."""
 
 
 class Batches(NamedTuple):

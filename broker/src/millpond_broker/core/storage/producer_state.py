@@ -41,9 +41,7 @@ others wrote.
 EXPORT_BATCHES_MAX: Final = 10_000
 """How many batches one export describes. The fetching replica takes them in on its event loop."""
 _EXPORT_TAG: Final = b"prod"
-"""The first bytes of an export of producers. An older broker does not know the request and answers with
-idempotency keys, which lack this tag.
-"""
+"""The first bytes of an export of producers."""
 _EXPORT_HEAD: Final = struct.Struct("<4sq")
 """The tag, and the offset below which the fetching replica still lacks producers."""
 _EXPORT_ROW: Final = struct.Struct("<qiiiqq")
@@ -421,7 +419,7 @@ class Producers:
         """
         has_whole_rows = len(exported) % _EXPORT_ROW.size == _EXPORT_HEAD.size
         if not (has_whole_rows and exported.startswith(_EXPORT_TAG)):
-            raise ValueError("the source replica's version does not serve producers")
+            raise ValueError("the bytes are no export of producers")
         _, still_lacking = _EXPORT_HEAD.unpack_from(exported)
         if still_lacking >= self.lacks_below:
             return False

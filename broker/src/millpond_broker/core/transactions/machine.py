@@ -59,9 +59,7 @@ _MAYBE_LOST: Final = "its coordinator may have lost records about it"
 PARTITION_MAYBE_LOST: Final = "one of its partitions may have lost records meanwhile"
 
 LeadershipOf = Callable[[bytes, int], Leadership | None]
-"""Describes a partition's leadership, by topic id and number. Returns None if the partition is gone, or if
-the feature level does not allow storing its epoch yet.
-"""
+"""Describes a partition's leadership, by topic id and number. Returns None if the partition is gone."""
 
 
 class TransactionMachine:
@@ -275,12 +273,7 @@ class TransactionMachine:
         name = request.name
         holder = self._holder_with(name, request.identity, request.principal)
         if (delegated := holder.delegated) is None:
-            # The gateway that has claimed the id keeps the transaction in its own memory.
-            if self._is_in_doubt(holder):
-                raise TransactionAborted(transactional_id=name, reason=_MAYBE_LOST)
-            if request.is_check and not request.parts and not _has_unreported_abort(holder):
-                # That gateway names the group when it ends the transaction.
-                return Decision(reply=r.Current(holder.transaction, 0))
+            # A gateway of an earlier release has claimed the id, and kept the transaction in its memory.
             raise TransactionAborted(transactional_id=name, reason=_NOT_DELEGATED)
         if _has_unreported_abort(holder):
             raise _fenced_error(name, holder)

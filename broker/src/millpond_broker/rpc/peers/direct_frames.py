@@ -6,8 +6,8 @@
 Both ends count the frames of each direction. One that was altered, repeated, dropped or reordered is refused,
 which ends the connection. `FrameSocket` adds and removes the length.
 
-The MAC is HMAC-SHA256. If both ends know it, a large frame has AES-GMAC instead, which takes a fraction of
-the time. Its nonce is the frame's number, so a key must serve only one direction of one connection.
+The MAC is HMAC-SHA256. A large frame has AES-GMAC instead, which takes a fraction of the time. Its nonce
+is the frame's number, so a key must serve only one direction of one connection.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX + SMALL_BYTES_MAX + 1024
 class Direction:
     """Packs or verifies the numbered, authenticated frames of one direction of a connection."""
 
-    def __init__(self, key: bytes, *, has_gmac: bool = False) -> None:
+    def __init__(self, key: bytes) -> None:
         # A broker loads this module with `cryptography` hidden, so that PySyncObj does not load all of that.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - see above
 
@@ -46,11 +46,11 @@ class Direction:
         block = (key if len(key) <= _BLOCK_BYTES else sha256(key).digest()).ljust(_BLOCK_BYTES, b"\0")
         self._new_inner = sha256(bytes(byte ^ 0x36 for byte in block)).copy
         self._new_outer = sha256(bytes(byte ^ 0x5C for byte in block)).copy
-        self._gmac = AESGCM(hmac.digest(key, b"GMAC", "sha256")) if has_gmac else None
+        self._gmac = AESGCM(hmac.digest(key, b"GMAC", "sha256"))
         self._number = 0
 
     def _mac_of(self, data: bytes | memoryview) -> bytes:
-        if self._gmac is not None and len(data) >= GMAC_BYTES_MIN:
+        if len(data) >= GMAC_BYTES_MIN:
             return self._gmac.encrypt(self._number.to_bytes(12), b"", data)
         inner, outer = self._new_inner(), self._new_outer()
         inner.update(data)

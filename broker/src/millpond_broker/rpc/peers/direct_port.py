@@ -151,9 +151,7 @@ class DirectPort:
         proven = offer.proven
         _greet(connection, server_token(proven))
         keys = Keys(sent=derive_frame_key(proven.answers_key), received=derive_frame_key(proven.key))
-        stream = DirectStream(
-            offer.stream.peer, offer.kind, keys, connection, self._served.pop, has_gmac=proven.knows_gmac
-        )
+        stream = DirectStream(offer.stream.peer, offer.kind, keys, connection, self._served.pop)
         same = [other for other in self._served if other.peer.broker_id == stream.peer.broker_id]
         if len(same) >= SERVED_PER_PEER_MAX:
             same[0].end(LinkRefused(Reason.REPLACED, f"replaced by {SERVED_PER_PEER_MAX} newer streams"))
@@ -193,7 +191,7 @@ class DirectPort:
             if not hmac.compare_digest(receipt, server_token(proven)):
                 raise ConnectionRefusedError("somebody else answers there")
             keys = Keys(sent=derive_frame_key(proven.key), received=derive_frame_key(proven.answers_key))
-            stream = DirectStream(peer, kind, keys, connection, self._opened.pop, has_gmac=proven.knows_gmac)
+            stream = DirectStream(peer, kind, keys, connection, self._opened.pop)
             self._opened[stream] = None
         except (OSError, TimeoutError) as error:
             paused[address] = loop.time() + UNREACHABLE_PORT_BACKOFF.fixed_s

@@ -45,16 +45,14 @@ class DirectStream:
         keys: Keys,
         connection: FrameSocket,
         over: Callable[[DirectStream], None],
-        *,
-        has_gmac: bool,
     ) -> None:
         self._peer = peer
         self._kind = kind
         self._connection = connection
         self._over = over
         self._loop = asyncio.get_running_loop()
-        self._outgoing = Direction(keys.sent, has_gmac=has_gmac)
-        self._incoming = Direction(keys.received, has_gmac=has_gmac)
+        self._outgoing = Direction(keys.sent)
+        self._incoming = Direction(keys.received)
         self._end: LinkRefused | None = None
         """The reason why the stream has ended, or None."""
         # The envelopes that wait for the end of this event loop iteration or for the kernel, with their

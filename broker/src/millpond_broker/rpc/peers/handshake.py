@@ -42,6 +42,7 @@ _PROTOCOL: Final = b"millpond peer link"
 _WANTS_DIRECT: Final = b"opener wants a direct connection"
 _OPENER_GMAC: Final = b"opener knows GMAC"
 _SERVER_GMAC: Final = b"server knows GMAC"
+"""A broker of feature level 26 uses GMAC only with a peer that sends a MAC with one of these labels."""
 
 
 class Reason(enum.StrEnum):
@@ -110,8 +111,6 @@ class AuthenticatedPeer:
     """The key for messages of the server."""
     direct_port: int = 0
     """The port on which the server accepts direct connections (`direct_port.py`); 0 if it accepts none."""
-    knows_gmac: bool = False
-    """Whether the peer can use GMAC on a direct connection (`direct_frames.py`)."""
 
 
 class _Side:
@@ -223,11 +222,8 @@ class Opener(_Side):
         port_mac = answer.accepted.direct_mac
         if (port or port_mac) and not hmac.compare_digest(port_mac, self._mac(_direct_label(port))):
             raise LinkRefused(Reason.SECRET, "its port for direct connections was altered")
-        return replace(
-            _authenticated_peer(self._challenge.server, self._hello.role, self._mac),
-            direct_port=port,
-            knows_gmac=_is_claimed(answer.accepted.gmac_mac, self._mac(_SERVER_GMAC)),
-        )
+        peer = _authenticated_peer(self._challenge.server, self._hello.role, self._mac)
+        return replace(peer, direct_port=port)
 
 
 class Server(_Side):
@@ -285,8 +281,7 @@ class Server(_Side):
             if not hmac.compare_digest(direct_mac, self._mac(_WANTS_DIRECT)):
                 raise LinkRefused(Reason.SECRET, "the direct-connection request failed authentication")
             self.wants_direct = True
-        peer = _authenticated_peer(self._hello.opener, self._role, self._mac)
-        return replace(peer, knows_gmac=_is_claimed(answer.proof.gmac_mac, self._mac(_OPENER_GMAC)))
+        return _authenticated_peer(self._hello.opener, self._role, self._mac)
 
     def accept(self, direct_port: int = 0) -> pb.PeerFrame:
         """Return the proof of this side. Only for a peer that has passed `check`."""
@@ -306,15 +301,6 @@ class Server(_Side):
 
 def _refusal_label(reason: str) -> bytes:
     return b"refusal " + reason.encode()
-
-
-def _is_claimed(macs: bytes, expected: bytes) -> bool:
-    """Whether the peer has made an optional claim, by one or two MACs. Raises LinkRefused for wrong ones."""
-    size = len(expected)
-    shown = (macs[:size], macs[size:]) if len(macs) == 2 * size else (macs,)
-    if macs and not any(hmac.compare_digest(mac, expected) for mac in shown):
-        raise LinkRefused(Reason.SECRET, "its offer of GMAC was altered")
-    return bool(macs)
 
 
 def _direct_label(port: int) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -11,9 +11,6 @@ from millpond.errors import InvalidRequest
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, to_milliseconds
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
-
-EVERYTHING: Final = (("administer", "cluster"),)
-"""The rights that are reported for a caller if the brokers are too old to list them."""
 
 Subject = Annotated[str, msgspec.Meta(max_length=1000, examples=["role:support"])]
 Resource = Annotated[str, msgspec.Meta(max_length=1000, examples=["topic:orders"])]
@@ -27,9 +24,7 @@ class Right(msgspec.Struct, kw_only=True):
 
 
 class Me(msgspec.Struct, kw_only=True):
-    """The caller, and its rights in the names that it uses. `administer` for the `cluster` allows everything,
-    and is also answered if the brokers are too old to say.
-    """
+    """The caller, and its rights in the names that it uses. `administer` on `cluster` allows everything."""
 
     name: str
     kind: str
@@ -149,11 +144,8 @@ async def me(gateway: Gateway, _call: HttpCall) -> Me:
         groups=list(found.groups),
         roles=list(found.roles),
         tenant=found.tenant,
-        secured=found.kind != "anonymous" if found.secured is None else found.secured,
-        rules=[
-            Right(operation=operation, resource=resource)
-            for operation, resource in (EVERYTHING if found.rights is None else found.rights)
-        ],
+        secured=found.secured,
+        rules=[Right(operation=operation, resource=resource) for operation, resource in found.rights],
     )
 
 

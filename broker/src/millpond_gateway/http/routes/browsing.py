@@ -75,9 +75,7 @@ class _Place(NamedTuple):
 
 
 def _encode_place(place: _Place, topic: TopicView) -> str:
-    """Encode a cursor. Its `ends` name their first partition twice, first with the topic's mark, so that
-    older gateways still read it.
-    """
+    """Encode a cursor. Its `ends` name their first partition twice, first with the topic's mark."""
     data = msgspec.json.encode(place)
     if place.ends:
         mark = b'[{"%d":%d,' % (next(iter(place.ends)), topic_mark_of(topic.topic_id))

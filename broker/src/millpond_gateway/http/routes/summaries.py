@@ -162,7 +162,7 @@ async def summarize_queues(gateway: Gateway, call: HttpCall) -> QueueSummaries:
 def _count_workers(queues: list[QueueFigures]) -> int:
     """Count the worker processes of an app's queues. A process that serves several queues counts once.
 
-    Workers of earlier releases do not name their process, and may be the same in every queue. So of them,
+    Workers that do not name their process, such as those in Go, may be the same in every queue. So of them,
     only the highest number in any one queue counts.
     """
     named = {name for queue in queues for name in queue.processes}

@@ -289,8 +289,8 @@ def _has_changed(session: KafkaFetchSession, place: PartitionKey, read: Read | N
 
 
 def _ends_of(read: Read) -> tuple[int, int]:
-    """Return the last stable offset and the high watermark. Older brokers report only one end, that of the
-    reader's isolation level, which then stands for both.
+    """Return the last stable offset and the high watermark. Until the leader has reported both, the end of
+    the reader's isolation level stands for them.
     """
     return read.ends or (read.high_watermark, read.high_watermark)
 

@@ -30,11 +30,8 @@ async def describe_log_dirs(call: KafkaCall) -> Any:
     questions = list(_questions(call, view_of(client)))
     topics: dict[str, list[Any]] = {}
     for key, found in (await ask_offsets(client, questions, ANSWER_SECONDS)).items():
-        if isinstance(found, MillpondError) or found.size_bytes is None:
-            reason = found if isinstance(found, MillpondError) else "its leader has to be upgraded"
-            call.gateway.refusals.warn(
-                f"DescribeLogDirs of {call.caller} lacks topic {key.topic!r}: {reason}"
-            )
+        if isinstance(found, MillpondError):
+            call.gateway.refusals.warn(f"DescribeLogDirs of {call.caller} lacks topic {key.topic!r}: {found}")
             continue
         topics.setdefault(key.topic, []).append(
             types.DescribeLogDirsPartition(

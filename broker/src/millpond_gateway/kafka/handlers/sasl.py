@@ -185,7 +185,6 @@ async def _scram_step(caller: Caller, sign_in: SignIn, data: bytes) -> SaslStep:
     try:
         answer, user = await sign_in.exchange.finish(name, text)
     except (Unauthenticated, InvalidRequest) as error:
-        # An older broker answers a proof of SHA-512 with InvalidRequest.
         hint = SET_AGAIN if sign_in.mechanism == SHA_512 else ""
         raise Unauthenticated(reason=f"user {name!r}: {error.reason}{hint}") from None
     return SaslStep(answer.encode(), Credential(user=user))

@@ -315,7 +315,7 @@ def change_topic(
     if WRITTEN + LAG_MAX in after and config.get("cleanup_policy", "delete") == "delete":
         put[lag.ours] = lag.to_ours(after[WRITTEN + LAG_MAX]) if is_compacted else lag.default
     if put.get(lag.ours) == config.get(lag.ours, lag.default) == lag.default:
-        del put[lag.ours]  # older brokers do not know this setting
+        del put[lag.ours]  # it has this value already
     return TopicChange(put, unset, min_insync)
 
 

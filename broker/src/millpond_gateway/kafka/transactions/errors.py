@@ -11,7 +11,6 @@ from millpond.errors import (
     OperationTimeout,
     ProducerFenced,
     TransactionAborted,
-    UnsupportedFormat,
 )
 from millpond.gateways import TransactionName
 from millpond_gateway.kafka.protocol.errors import code_of, explained
@@ -30,16 +29,14 @@ def _code_of(error: MillpondError, identity: TransactionName, *, knows_fenced: b
             return ErrorCode.invalid_producer_id_mapping
         case ProducerFenced():
             return ErrorCode.producer_fenced if knows_fenced else ErrorCode.invalid_producer_epoch
-        # The transaction began at an older gateway. After this code, clients abort it and ask for a new
-        # epoch.
+        # After this code, clients abort the transaction and ask for a new epoch.
         case TransactionAborted():
             return ErrorCode.unknown_producer_id
         case Forbidden() if not error.resource.startswith(("topic:", "group:")):
             return ErrorCode.transactional_id_authorization_failed
         case InvalidRequest():
             return ErrorCode.invalid_txn_state
-    # UnsupportedFormat: the broker has not been upgraded yet.
-    is_transient = error.retriable or isinstance(error, OperationTimeout | UnsupportedFormat)
+    is_transient = error.retriable or isinstance(error, OperationTimeout)
     return ErrorCode.coordinator_not_available if is_transient else code_of(error)
 
 

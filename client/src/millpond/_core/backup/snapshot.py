@@ -164,7 +164,7 @@ class ScheduledCopy(NamedTuple):
     other_topics: tuple[str, ...] = ()
     """The ids of the topics whose messages were left out."""
     is_in_ranges: bool = True
-    """Whether single pages can be replaced. Not so if a broker of an earlier version has sent some."""
+    """Only stored. It is False in some snapshots of earlier releases, whose stamps no longer match."""
 
 
 class Stamps(NamedTuple):

@@ -57,8 +57,7 @@ async def _ask_all(
 ) -> tuple[dict[int, Any], bool]:
     """Ask all brokers that are not fenced. Return the answers by broker id, and whether they are complete.
 
-    A broker that does not answer, or is too old, is left out and fails nothing: figures matter most during an
-    outage.
+    A broker that does not answer is left out and fails nothing: figures matter most during an outage.
     """
     brokers = [broker for broker in connection.view.brokers.values() if broker.state != "fenced"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))

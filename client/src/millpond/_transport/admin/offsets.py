@@ -83,8 +83,8 @@ class OffsetAnswer(NamedTuple):
     written: Mapping[int, WrittenTimes] = MappingProxyType({})
     """By offset, the times of the records in the question's `written`, as far as the leader knows them."""
     waiting_records: int | None = None
-    """How many records the reader at `next_offset` has not read. None if the broker is too old to say."""
-    last_stable: int | None = None
+    """How many records the reader at `next_offset` has not read. None without `next_offset`."""
+    last_stable: int = 0
     """The last stable offset: no transaction before it is open."""
     replica_ends: Mapping[int, int] = MappingProxyType({})
     """The log end of each replica by broker id, if `with_replicas` was set."""
@@ -92,17 +92,16 @@ class OffsetAnswer(NamedTuple):
     """The number of records that are unreadable only because an open transaction precedes them."""
     next_record: int | None = None
     """The first offset from `next_offset` on that may have a record: there is none between the two. None if
-    it was not asked for, or if the broker is too old.
+    it was not asked for.
     """
     size_bytes: int | None = None
-    """The size of the leader's log. None without `with_size`, or if the broker is too old."""
+    """The size of the leader's log. None without `with_size`."""
     epochs: Mapping[int, int] = MappingProxyType({})
-    """The leader epochs at `log_start`, `high_watermark` and `offset`, by offset. Empty from an older broker.
-    """
+    """The leader epochs at `log_start`, `high_watermark` and `offset`, by offset."""
     diverged_at: int | None = None
     """Where the reader at `next_offset` continues, if the log has lost records that it has read."""
     broker_start: int = 0
-    """A random number that is new at each start of the leader. 0 if the broker is too old."""
+    """A random number that is new at each start of the leader."""
     end_of_earlier: int | None = None
     """No record from this offset on is `earlier_than` the question's time. None if the broker is too old."""
 
@@ -116,7 +115,7 @@ class OffsetAnswer(NamedTuple):
     @property
     def stable_end(self) -> int:
         """The end offset for a reader that sees only committed records."""
-        return self.high_watermark if self.last_stable is None else self.last_stable
+        return self.last_stable
 
     @property
     def of_time(self) -> int:
@@ -241,7 +240,7 @@ async def _ask_leader(
                     if times.received_ms
                 },
                 told.waiting_records if told.HasField("waiting_records") else None,
-                told.last_stable if told.HasField("last_stable") else None,
+                told.last_stable,
                 dict(told.replica_ends),
                 told.held_records,
                 told.next_record if told.HasField("next_record") else None,

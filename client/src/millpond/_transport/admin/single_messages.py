@@ -24,7 +24,6 @@ from millpond._transport.admin.work import (
     ask_leaders,
     change_seen,
     describe,
-    listed_epoch,
     queue_request_fields,
 )
 from millpond._transport.connection.connection import Connection
@@ -156,17 +155,13 @@ async def cancel_unheld(
     with whether its message never ran.
 
     `offsets` maps each offset to the key that its message must have. A message that is missing from the
-    result may be cancelled all the same, by an attempt whose answer was lost. Raises InvalidRequest if a
-    broker is too old for this.
+    result may be cancelled all the same, by an attempt whose answer was lost.
     """
     requests = {}
     for place, some in offsets.items():
         await connection.topic(place.topic, deadline)
         fields = queue_request_fields(connection, group, place)
-        # An older broker ignores `offsets`. It then sees only an `offset` beyond any log, and refuses.
-        requests[place] = pb.CancelWorkRequest(
-            **fields, offset=1 << 62, offsets=list(some), keys=list(some.values())
-        )
+        requests[place] = pb.CancelWorkRequest(**fields, offsets=list(some), keys=list(some.values()))
     answers = await ask_leaders(connection, "Cancel", requests, deadline)
     return {place: answer.settled for place, answer in answers.items()}
 
@@ -205,7 +200,7 @@ def _status_of(connection: Connection, place: TopicPartition, answer: pb.FindWor
         reason=reason,
         due=listed.due_ms or None,
         worker=listed.worker_id,
-        record=with_epoch(record, listed_epoch(listed)),
+        record=with_epoch(record, listed.leader_epoch),
         has_begun=answer.begun,
         is_parked=answer.parked,
         is_cancelled=answer.cancelled,

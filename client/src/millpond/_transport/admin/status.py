@@ -32,14 +32,12 @@ ANSWER_SECONDS: Final = 2.0
 
 
 class Survey(NamedTuple):
-    """The metadata of one broker, and which brokers answer. If that broker is too old to report its id,
-    `told_by` is None and the survey counts as current.
-    """
+    """The metadata of one broker, and which brokers answer."""
 
     topics: tuple[TopicView, ...]
     brokers: tuple[BrokerView, ...]
     controller: int | None
-    told_by: int | None
+    told_by: int
     unheard_s: float
     """Seconds since that broker last heard from the controller."""
     current: bool
@@ -52,7 +50,7 @@ class Survey(NamedTuple):
     """Brokers that answered that they are starting or stopping."""
     troubles: Mapping[int, tuple[Trouble, ...]]
     """Problems that brokers report, by broker id, the most urgent first."""
-    feature_level: int | None
+    feature_level: int
     feature_level_held_by: tuple[int, ...]
 
 
@@ -97,7 +95,7 @@ async def survey(
         tuple(sorted((topic_of(topic) for topic in metadata.topics), key=lambda topic: topic.name)),
         tuple(sorted(broker_of(broker) for broker in metadata.brokers)),
         metadata.controller_id or None,
-        metadata.told_by or None,
+        metadata.told_by,
         metadata.unheard_ms / 1000,
         not metadata.out_of_touch and not told.behind,
         told.behind,
@@ -108,7 +106,7 @@ async def survey(
             for key, answer in responses.items()
             if (listed := (*answer.troubles, *answer.warnings, *answer.notices))
         },
-        metadata.current_feature_level or None,
+        metadata.current_feature_level,
         tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),
     )
 
@@ -149,7 +147,7 @@ async def _ask_broker(
         return _NoMetadata(str(error), runs=True)
     if answer.cluster_id != cluster_id:
         return _NoMetadata(Unreached.OTHER_CLUSTER.value, runs=False)
-    if answer.told_by not in (0, broker.id):
+    if answer.told_by != broker.id:
         return _NoMetadata(f"broker {answer.told_by} answers there", runs=False)
     return answer
 
@@ -164,7 +162,7 @@ async def _prefer_broker_in_contact(
     """Return the metadata of a broker in contact with the controller, or `told` if there is none."""
     addresses = {broker.id: broker.address for broker in told.metadata.brokers}
     for key, answer in answers.items():
-        if isinstance(answer, _NoMetadata) or answer.out_of_touch or not answer.told_by:
+        if isinstance(answer, _NoMetadata) or answer.out_of_touch:
             continue
         seconds = min(DESCRIBE_SECONDS, connection.left_s(deadline))
         try:

@@ -24,7 +24,6 @@ from millpond.v1 import admin_pb2, metadata_pb2
 from millpond.wire.errors import (
     InvalidRequest,
     MillpondError,
-    NotLeader,
     TopicExists,
     UnknownTopic,
     UnsupportedFormat,
@@ -397,8 +396,7 @@ async def _compact_follower(
 ) -> None:
     """Compact one follower's replica up to `end`.
 
-    While the follower is in sync, failures are retried. If it is not in sync or is too old, a warning is
-    logged.
+    While the follower is in sync, failures are retried. Otherwise a warning is logged.
     """
     request = admin_pb2.CompactTopicRequest(
         topic_id=topic.topic_id, partitions=[number], stable_ends={number: end}
@@ -408,12 +406,12 @@ async def _compact_follower(
         try:
             await retry.call(broker, ADMIN, "CompactTopic", request)
         except MillpondError as error:
-            is_in_sync = broker in _current_partition(connection, topic, number).isr
-            if is_in_sync and not isinstance(error, NotLeader):
+            if broker in _current_partition(connection, topic, number).isr:
                 await retry.pause(error)
                 continue
-            why = "is of an older version" if is_in_sync else "is not in sync"
-            _log.warning("%s-%d was not compacted on broker %d, which %s", topic.name, number, broker, why)
+            _log.warning(
+                "%s-%d was not compacted on broker %d, which is not in sync", topic.name, number, broker
+            )
         return
 
 

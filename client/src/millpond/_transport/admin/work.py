@@ -23,7 +23,6 @@ from millpond.wire.errors import (
     NotLeader,
     OperationTimeout,
     Outcome,
-    UnsupportedFormat,
 )
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.rate_topics import group_in
@@ -73,11 +72,6 @@ class Seen(NamedTuple):
         return cls(TopicPartition(record.topic, record.partition), record.offset, epoch_of(record))
 
 
-def listed_epoch(listed: pb.ListedWork) -> int | None:
-    """Return the leader epoch in which a message was listed, or None if the broker is too old to tell."""
-    return listed.leader_epoch if listed.HasField("leader_epoch") else None
-
-
 async def describe(
     connection: Connection,
     group: str,
@@ -113,7 +107,7 @@ async def list_page(
     )
     answers = await ask_leaders(connection, "List", {key: request}, deadline)
     return [
-        Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id, listed_epoch(each))
+        Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id, each.leader_epoch)
         for each in answers[key].messages
     ]
 
@@ -201,7 +195,7 @@ async def count_reopenable(
     ranges: Mapping[TopicPartition, Sequence[tuple[int, int]]],
     deadline: Deadline,
 ) -> int | None:
-    """Return how many messages `replay` would reopen. None if some broker cannot tell."""
+    """Return how many messages `replay` would reopen. None for a dead-letter topic."""
     count = 0
     for first in range(0, max(map(len, ranges.values()), default=0), RANGES_MAX):
         requests = {
@@ -290,8 +284,6 @@ async def retry_now(
             if (batch := of_partition[start : start + RETRIED_MAX])
         }
         for response in (await ask_leaders(connection, "Change", requests, deadline)).values():
-            if not response.HasField("retried"):
-                raise UnsupportedFormat(what="retrying now is available once all brokers have been upgraded")
             retried += response.retried
     return retried
 

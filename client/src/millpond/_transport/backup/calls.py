@@ -22,7 +22,7 @@ from millpond._transport.connection.retry import Retry, leader_of
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.v1 import backup_pb2 as pb
 from millpond.v1 import groups_pb2
-from millpond.wire.errors import Forbidden, UnknownGroup, UnknownTopic, UnsupportedFormat
+from millpond.wire.errors import Forbidden, UnknownGroup, UnknownTopic
 from millpond.wire.origins import EARLIER_NOTE
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
@@ -79,16 +79,13 @@ class Stored(NamedTuple):
 
 async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
     """Read topics, queues and rights."""
-    try:
-        found: pb.StoredMetadata = await connection.call_any(
-            BACKUP,
-            "ReadMetadata",
-            pb.ReadMetadataRequest(),
-            deadline,
-            accept=lambda answer: answer.version >= connection.view.version,
-        )
-    except UnsupportedFormat:
-        raise UnsupportedFormat(what="these brokers are too old for backups; upgrade them first") from None
+    found: pb.StoredMetadata = await connection.call_any(
+        BACKUP,
+        "ReadMetadata",
+        pb.ReadMetadataRequest(),
+        deadline,
+        accept=lambda answer: answer.version >= connection.view.version,
+    )
     await connection.newer_than(found.version - 1, deadline)
     for each in found.topics:
         if each.earlier_settings:

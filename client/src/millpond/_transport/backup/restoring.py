@@ -48,7 +48,7 @@ class Bounds(NamedTuple):
     log_start: int
     log_end: int
     leader_epoch: int | None = None
-    """The leader epoch to store with a group's position in this log. None if the broker is too old."""
+    """The leader epoch to store with a group's position in this log. None if it is unknown."""
 
 
 # --- records -------------------------------------------------------------------------------------------

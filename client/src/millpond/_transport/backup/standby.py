@@ -16,7 +16,7 @@ from millpond._transport.backup.restoring import Bounds, restore_records
 from millpond._transport.connection.connection import Connection
 from millpond.v1 import access_pb2, rights_pb2
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.errors import InvalidRequest, UnsupportedFormat
+from millpond.wire.errors import InvalidRequest
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC, Role
 
@@ -56,17 +56,14 @@ class Summary(NamedTuple):
 
 
 async def read_role(connection: Connection) -> ClusterRole:
-    """Return a cluster's role. One whose brokers are too old to have one is a primary."""
-    try:
-        found = await connection.call_any(
-            BACKUP,
-            "DescribeRole",
-            pb.DescribeRoleRequest(),
-            connection.deadline(None),
-            accept=lambda answer: answer.version >= connection.view.version,
-        )
-    except UnsupportedFormat:
-        return ClusterRole("primary", 0, b"", "", connection.view.cluster_id)
+    """Return a cluster's role."""
+    found = await connection.call_any(
+        BACKUP,
+        "DescribeRole",
+        pb.DescribeRoleRequest(),
+        connection.deadline(None),
+        accept=lambda answer: answer.version >= connection.view.version,
+    )
     return _role_of(found)
 
 
@@ -79,8 +76,7 @@ async def set_role(
 ) -> ClusterRole:
     """Set a cluster's role to `current` with these changes, and let the connection act for it from now on.
 
-    Raises MirrorFenced if the role was set since it was read, unless by a call with this `request_id`. Raises
-    UnsupportedFormat.
+    Raises MirrorFenced if the role was set since it was read, unless by a call with this `request_id`.
     """
     wanted = current._replace(**changes)
     request = pb.SetRoleRequest(

@@ -56,7 +56,7 @@ def error_of(detail: errors_pb2.ErrorDetail) -> MillpondError:
     """Convert the error that a broker reports. An unknown code, from a newer broker, becomes an
     InternalError.
 
-    A missing fact, from an older broker, gets the field's default or an empty value of its type. Unknown
+    A missing fact gets the field's default or an empty value of its type. Unknown
     facts are ignored.
     """
     cls = _CLASSES.get(detail.code)
@@ -145,9 +145,7 @@ def topic_of(topic: metadata_pb2.Topic) -> TopicView:
 
 
 def _user_facing_config(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return a topic's settings as users write them. Brokers send `both` as `compact,delete` for older
-    clients.
-    """
+    """Return a topic's settings as users write them. Brokers send `both` as `compact,delete`."""
     config = dict(texts)
     if config.get("cleanup_policy") == "compact,delete":
         config["cleanup_policy"] = "both"

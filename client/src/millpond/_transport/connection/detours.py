@@ -229,8 +229,7 @@ class Detours:
         finally:
             if is_new:
                 await probe.close()
-        # `told_by` is 0 if the broker does not say who it is.
-        return answer.cluster_id == probe.cluster_id and answer.told_by in (broker, 0)
+        return bool(answer.cluster_id == probe.cluster_id and answer.told_by == broker)
 
     def _tell(self, broker: int, address: str) -> None:
         if not self._is_told:

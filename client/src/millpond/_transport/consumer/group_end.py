@@ -161,8 +161,6 @@ class GroupEnd:
             # A log that ends before the stop has lost the records in between.
             self.stops[partition] = min(self.stops[partition], log.log_end)
             offset, empty_to = self._empty[partition]
-            if log.waiting_records == 0:  # a broker of an earlier version reports no `next_record`
-                empty_to = log.high_watermark
             self._empty[partition] = _EmptyRange(offset, max(empty_to, log.next_record or 0))
         return {partition for partition in partitions if self._empty[partition].end >= self.stops[partition]}
 

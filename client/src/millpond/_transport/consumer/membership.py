@@ -39,7 +39,6 @@ from millpond.wire.errors import (
     Outcome,
     QuotaExceeded,
     Unauthenticated,
-    UnsupportedFormat,
     caused,
 )
 
@@ -47,10 +46,6 @@ GROUPS: Final = groups_pb2.DESCRIPTOR.services_by_name["GroupService"]
 GROUPS_TOPIC: Final = "__groups"
 
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
-REFUSALS_PER_BROKER: Final = 2
-"""How many UnsupportedFormat errors in a row, for each broker, show that the cluster is too old for groups. A
-single one does not: in a rolling upgrade, only some brokers are old.
-"""
 BLOCKED_SECONDS: Final = 2.0
 """An event loop that was blocked for this long causes a warning, because no heartbeats are sent meanwhile."""
 BLOCKED_AGAIN_SECONDS: Final = 60.0
@@ -173,7 +168,6 @@ class Membership:
         member = self._member
         failures = 0
         named_leader: int | None = None
-        refusals = 0
         while not member.has_left and member.failure is None:
             broker = named_leader or coordinator_of(self._connection.view, member.group)
             was_in_touch = False
@@ -187,10 +181,7 @@ class Membership:
                     member.disconnected(is_unheard=_no_request_was_executed(error))
             self.last_error = error or BrokerNotReady(reason="the coordinator ended the stream")
             named_leader = error.leader if isinstance(error, NotLeader) else None
-            refusals = refusals + 1 if isinstance(error, UnsupportedFormat) else 0
             if isinstance(error, Unauthenticated | Forbidden | QuotaExceeded) or stays_read_only(error):
-                member.failure = error
-            if refusals > REFUSALS_PER_BROKER * len(self._connection.view.brokers):
                 member.failure = error
             self._notify_change()
             failures = 1 if was_in_touch else failures + 1

@@ -2,7 +2,7 @@
 (rule 3).
 
 There is no call of its own for this. It starts a fetch with that epoch at an offset that no log reaches, and
-the leader answers with the offset at which the logs diverge. That works with brokers of all versions.
+the leader answers with the offset at which the logs diverge.
 """
 
 from __future__ import annotations

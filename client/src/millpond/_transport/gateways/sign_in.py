@@ -187,9 +187,7 @@ class ProviderSignIn:
                 return link, await link.call(
                     SIGN_IN, "ListProviders", pb.ListProvidersRequest(), ANSWER_SECONDS
                 )
-            except UnsupportedFormat:  # a broker from before issuers
-                return link, pb.ListProvidersResponse()
-            except (BrokerNotReady, ClusterUnavailable, OperationTimeout) as error:
+            except (BrokerNotReady, ClusterUnavailable, OperationTimeout, UnsupportedFormat) as error:
                 tried[address] = str(error)
                 return None
 

@@ -18,11 +18,6 @@ from millpond.wire.errors import MillpondError
 
 TRANSACTIONS: Final = pb.DESCRIPTOR.services_by_name["TransactionService"]
 
-AGAIN_SECONDS: Final = 30.0
-"""How long no stream is opened after one has failed without ever answering. Its broker may be too old to know
-the method.
-"""
-
 
 class EndStream:
     """The `EndEach` stream. It has no task of its own: the task that ends a transaction writes and reads."""
@@ -31,32 +26,25 @@ class EndStream:
         self._connection = connection
         self._call: Any = None
         self._broker = -1
-        self._has_answered = False
-        """Whether the current stream has answered a request."""
-        self._not_before = 0.0
 
     async def tell(self, broker: int, request: Any, seconds: float) -> bool:
         """Send a request to a broker within `seconds`, on a new stream if needed. Returns whether the request
         may have arrived.
         """
-        now = self._connection.loop.time()
         if self._call is None or self._broker != broker or self._call.done():
             self.close()
-            if now < self._not_before:
-                return False
             try:
                 self._call = self._connection.link(broker).stream(TRANSACTIONS, "EndEach")
             except MillpondError:
                 return False
             self._broker = broker
-            self._has_answered = False
         try:
             async with asyncio.timeout(seconds):  # a stream's first write waits for the connection
                 await self._call.write(request)
         except TimeoutError:
-            self._close_after_failure()
+            self.close()
         except WRITE_ERRORS as error:
-            self._close_after_failure()
+            self.close()
             # gRPC raises InvalidStateError before it sends anything. Any other write may have arrived.
             return not isinstance(error, asyncio.InvalidStateError)
         except BaseException:  # cancelled in the middle: the stream cannot be used any more
@@ -76,8 +64,7 @@ class EndStream:
             pass
         finally:
             if answer is None:
-                self._close_after_failure()
-        self._has_answered = answer is not None
+                self.close()
         return answer
 
     async def _read(self) -> Any:
@@ -91,11 +78,6 @@ class EndStream:
                 raise
             return None
         return None if answer is grpc.aio.EOF else answer
-
-    def _close_after_failure(self) -> None:
-        if not self._has_answered:
-            self._not_before = self._connection.loop.time() + AGAIN_SECONDS
-        self.close()
 
     def close(self) -> None:
         """End the stream. The next request opens another."""

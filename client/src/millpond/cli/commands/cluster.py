@@ -119,7 +119,7 @@ def _state_of(broker: BrokerDescription) -> str:
 def _feature_level_text(status: ClusterStatus) -> str:
     holders = status.feature_level_held_by
     if not holders:
-        return str(status.feature_level or "-")
+        return str(status.feature_level)
     brokers = "broker" if len(holders) == 1 else "brokers"
     return f"{status.feature_level}, held by {brokers} {', '.join(map(str, holders))}"
 

@@ -72,7 +72,7 @@ def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None
     if provider_ca is not None and not ca:
         raise click.UsageError("the file of --provider-ca is empty")
 
-    async def work(client: Client) -> bool | None:
+    async def work(client: Client) -> bool:
         await client.admin.add_issuer(name, url, ca=ca, **options)
         return (await client.admin.identify()).secured
 

@@ -70,11 +70,11 @@ def set_quota(common: CommonOptions, subject: str, limits: dict[str, Any]) -> No
       millpond quota set tenant:acme topics=50
     """
 
-    async def work(client: Client) -> bool | None:
+    async def work(client: Client) -> bool:
         await client.admin.set_quota(subject, **limits)
         return (await client.admin.identify()).secured
 
-    if with_client(common, work) is False:  # None: the broker is too old to tell
+    if not with_client(common, work):
         say("millpond: quotas have no effect while security is disabled (security.required)")
     if common.as_objects:
         common.print_object({"subject": subject, **limits})

@@ -44,13 +44,10 @@ class State(NamedTuple):
 
 async def fetch(client: Client) -> State:
     """Read the set-up. Raises Forbidden unless the client may administer the cluster, and UnsupportedFormat
-    for brokers that are too old or too new.
+    for brokers that are too new.
     """
     connection = client.connection
-    try:
-        stored = await read_metadata(connection, connection.deadline(None))
-    except UnsupportedFormat:
-        raise UnsupportedFormat(what="these brokers are too old for this; upgrade them first") from None
+    stored = await read_metadata(connection, connection.deadline(None))
     if connection.view.definitions_level > FEATURE_LEVEL:
         raise UnsupportedFormat(what="the brokers have settings that this version lacks; upgrade it")
     image = _image_of(stored, connection.view)

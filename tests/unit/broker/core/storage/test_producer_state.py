@@ -361,12 +361,12 @@ def test_a_source_passes_on_what_it_lacks_itself():
     assert not newcomer.merge_fetched(source.export_below(10))
 
 
-def test_the_keys_that_an_older_broker_serves_are_not_taken_for_producers():
-    older = Producers()
+def test_exported_keys_are_not_taken_for_producers():
+    source = Producers()
     for offset in range(7):
-        older.observe(header(offset, Producer(KEYED_ID_MIN + offset, 0, 0)))
-    with pytest.raises(ValueError, match="does not serve producers"):
-        Producers(7).merge_fetched(older.keys.export_below(7))
+        source.observe(header(offset, Producer(KEYED_ID_MIN + offset, 0, 0)))
+    with pytest.raises(ValueError, match="no export of producers"):
+        Producers(7).merge_fetched(source.keys.export_below(7))
 
 
 def test_of_many_gaps_the_longest_are_remembered_and_the_others_cost_no_copy():

@@ -43,7 +43,6 @@ def test_a_transaction_from_the_memory_of_an_older_gateway_is_never_committed_in
     identity = ask(r.Take("job", "16.0", 60_000, 16))
     assert isinstance(ask(r.Add("job", identity, "", ORDERS)), TransactionAborted)
     assert isinstance(ask(r.Finish("job", identity, "", True, 32)), TransactionAborted)
-    assert ask(r.Add("job", identity, "", groups=("billing",), is_check=True)).transaction == identity
     ask(r.Finish("job", identity, "", False, 32))
     assert isinstance(ask(r.End("job", "16.0", identity, True, 32, ORDERS)), TransactionAborted)
     later = ask(r.Delegate("job", 60_000, 32, identity))

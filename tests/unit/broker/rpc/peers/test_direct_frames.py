@@ -98,15 +98,14 @@ def test_the_mac_is_the_hmac_of_the_standard_library(key: bytes, envelopes: list
         assert frame[:16] == hmac.digest(key, frame[16:], "sha256")[:16]
 
 
-@pytest.mark.parametrize("has_gmac", [False, True])
 @pytest.mark.parametrize("size", [0, 2030, 2031, 100_000])
-def test_only_the_unchanged_next_frame_is_taken(has_gmac, size):
-    sender = Direction(KEY, has_gmac=has_gmac)
+def test_only_the_unchanged_next_frame_is_taken(size):
+    sender = Direction(KEY)
     envelopes = [(b"m", bytes(size))]
     first, second, third = (b"".join(sender.pack(envelopes)) for _ in range(3))
 
     def after_first(frame):
-        receiver = Direction(KEY, has_gmac=has_gmac)
+        receiver = Direction(KEY)
         receiver.unpack(memoryview(first))
         return receiver.unpack(memoryview(frame))
 
@@ -114,5 +113,5 @@ def test_only_the_unchanged_next_frame_is_taken(has_gmac, size):
     for wrong in first, third, second[:-1], second[:-1] + b"x":
         with pytest.raises(LinkRefused):
             after_first(wrong)
-    is_as_released = first[:16] == hmac.digest(KEY, first[16:], "sha256")[:16]
-    assert is_as_released == (not has_gmac or size < 2031)
+    is_hmac = first[:16] == hmac.digest(KEY, first[16:], "sha256")[:16]
+    assert is_hmac == (size < 2031)

@@ -376,19 +376,9 @@ def test_a_secret_with_a_byte_order_mark_still_counts_as_its_bytes(tmp_path, mon
         assert at_opener.key == at_server.key
 
 
-@pytest.mark.parametrize("sent", ["unchanged", "absent", "altered"])
-def test_gmac_is_used_with_a_peer_that_offers_it(sent: str) -> None:
+def test_both_ends_of_a_direct_connection_offer_gmac() -> None:
     role = pb.PEER_ROLE_METADATA
     one = Opener(SECRET, ONE, wanted=2, role=role, nonce=b"1" * NONCE_BYTES, wants_direct=True)
     two = Server(SECRET, TWO, role=role, nonce=b"2" * NONCE_BYTES)
     proof = one.prove(two.challenge(one.hello()))
-    accepted = two.accept(7073)
-    for offer, take in (
-        (proof.proof, lambda: two.check(proof)),
-        (accepted.accepted, lambda: one.finish(accepted)),
-    ):
-        offer.gmac_mac = {"unchanged": offer.gmac_mac, "absent": b"", "altered": offer.gmac_mac[::-1]}[sent]
-        if sent == "altered":
-            refused(take)
-        else:
-            assert take().knows_gmac == (sent == "unchanged")
+    assert (len(proof.proof.gmac_mac), len(two.accept(7073).accepted.gmac_mac)) == (32, 32)

@@ -21,7 +21,7 @@ const CHARTS = {
 };
 const TASK_TONES = ["bad", "fourth", "warn", "second"];
 const POINTS_MIN = 5;
-const INCOMPLETE = "The charts are missing data from a broker that is not responding or runs an older version.";
+const INCOMPLETE = "The charts are missing data from a broker that is not responding.";
 const DASHED = "Dashed lines indicate partial data, for example because a broker is down or has restarted.";
 
 // The failed attempts a minute of the tasks that have the most, and of all others together.

@@ -26,10 +26,8 @@ function Attempt({ error, isOpen }) {
   </details>`;
 }
 
-// An earlier broker names no channels.
 function unreadOf(job) {
   const channels = Object.entries(job.unread_channels);
-  if (channels.length === 0) return count(job.unread_messages);
   return html`${channels.slice(0, CHANNELS_MAX).map(([name, unread]) => html`<div>${count(unread)} on <bdi>${name}</bdi></div>`)}
     ${channels.length > CHANNELS_MAX && html`<div class="quiet">${count(job.unread_messages)} total</div>`}`;
 }

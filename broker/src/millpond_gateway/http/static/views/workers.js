@@ -9,7 +9,7 @@ const COLUMNS = [
   { label: "Busy", cell: (row) => html`<${Meter} value=${Math.min(1, row.leased / Math.max(1, row.concurrency))} label="Busy" />` },
 ];
 
-// Workers of earlier releases do not name their process, so each queue may have the same ones.
+// Some workers do not name their process, so each queue may have the same ones.
 export const countWorkers = (queues) =>
   new Set(queues.flatMap((queue) => queue.processes)).size + Math.max(0, ...queues.map((queue) => queue.workers - queue.processes.length));
 

@@ -30,7 +30,6 @@ from millpond.wire.errors import (
     Outcome,
     UnknownPartition,
     UnknownTopic,
-    UnsupportedFormat,
     caused,
 )
 from millpond.wire.keys import (
@@ -189,10 +188,8 @@ class Message(NamedTuple):
 
 
 def check_indexed(topic: TopicView) -> None:
-    """Raise InvalidRequest unless the topic has a key index, or UnsupportedFormat if it cannot have one."""
-    if "key_index" not in topic.config:
-        raise UnsupportedFormat(what="a lazy table: some brokers have no key index yet; upgrade them")
-    if topic.config["key_index"] != "true":
+    """Raise InvalidRequest unless the topic has a key index."""
+    if topic.config.get("key_index") != "true":
         raise InvalidRequest(
             reason=f"a lazy table needs a key index; set key_index=true for topic {topic.name!r}"
         )
