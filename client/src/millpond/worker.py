@@ -170,12 +170,9 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             await catch_up(self._connection, deadline)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
-        # Older brokers cannot store where a group starts. They get the end offsets with each subscription.
-        sends_end_offsets = False
         if self._begins_at_end:
-            is_start_stored = await begin_at_end(self._connection, self._group, self._topics)
-            sends_end_offsets = not is_start_stored
-        await self._source.open(begins_at_end=sends_end_offsets, stops_at_end=self._stops_at_end)
+            await begin_at_end(self._connection, self._group, self._topics)
+        await self._source.open(stops_at_end=self._stops_at_end)
 
     async def close(self, timeout: Duration | None = None) -> None:
         """Stop receiving messages and shut down gracefully.

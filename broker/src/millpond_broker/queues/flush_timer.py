@@ -34,8 +34,8 @@ only a limited number of open messages (rule Q13).
 """
 BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
-"""The interval if other messages or dead letters may be blocked, or if a worker's version is too old to
-report whether it waits.
+"""The interval if other messages or dead letters may be blocked, or if a worker does not report
+whether it waits.
 """
 AWAITED_MS: Final = 10
 """The interval if a client is waiting for an outcome, or messages are to be redelivered."""

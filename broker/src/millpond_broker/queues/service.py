@@ -442,7 +442,7 @@ class WorkQueues:
                     room -= messages
                     dispatcher.charge_rate_limit(messages)
                     dispatcher.counters.count_delivery(lease, now_ms - payload.add(lease.records))
-                    # Each lease has its own batches. An older client fails all messages that come with an
+                    # Each lease has its own batches. A client may fail all messages that come with an
                     # unreadable batch.
                     leased[at] = Leased(0, lease, payload.pack(), table.ttl_ms)
             if leased:

@@ -59,7 +59,7 @@ class Start(NamedTuple):
     redriven_only: bool = False
     """From a dead-letter topic, take only the messages that were redriven."""
     leader_epoch: int | None = None
-    """The leader epoch that the worker knew; None from older workers."""
+    """The leader epoch that the worker knew; None if it does not say."""
 
 
 class WorkMessage(NamedTuple):
@@ -263,7 +263,7 @@ class WorkSession:
             self.credit,
             unpacked=self._dispatchers.unpacked,
             clock=self.clock,
-            # An older worker fails on a lease without a record, if it has the batches of other leases.
+            # A worker in another language may fail on a lease without a record, if it has the batches of other leases.
             may_share_batches=self.options.terms.follows_order,
         )
         work = PartitionWork(self, handle, dispatcher, leaser, start, may_dead_letter=may_dead_letter)

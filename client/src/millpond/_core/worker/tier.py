@@ -101,8 +101,6 @@ class Partition:
 
     key: TopicPartition
     topic_id: bytes
-    begin: int | None = None
-    """The offset at which a new group begins; None: at the log start."""
     is_redriven: bool = False
     """Whether to take only dead letters that were redriven."""
     leader_epoch: int | None = None
@@ -153,7 +151,6 @@ class WorkStart(NamedTuple):
     topic_id: bytes
     partition: int
     held: Sequence[tuple[int, int, int]]
-    begin: int | None = None
     is_redriven: bool = False
     leader_epoch: int | None = None
 
@@ -355,12 +352,11 @@ class Tier:
         view: ClusterView,
         topics: Mapping[str, bool],
         now: float,
-        begin: Mapping[tuple[bytes, int], int] | None = None,
     ) -> list[Stream]:
         """Subscribe to partitions at their leaders, and return the new streams to open.
 
         `topics` maps each name to whether only redriven dead letters are wanted. Partitions of other topics
-        are dropped. `begin`: where a new group begins, by topic id and partition.
+        are dropped.
         """
         wanted = {}
         for name in topics:
@@ -374,7 +370,7 @@ class Tier:
             partition = self.partitions.get(identity)
             if partition is None:
                 topic_id, _ = identity
-                partition = Partition(key, topic_id, (begin or {}).get(identity))
+                partition = Partition(key, topic_id)
                 partition.is_redriven = topics[key.topic]
                 owner = key.topic.removesuffix(DEAD_LETTERS)
                 partition.has_letters = owner != key.topic and owner in view.topics
@@ -496,7 +492,6 @@ class Tier:
                 partition.topic_id,
                 partition.key.partition,
                 _held_ranges(partition),
-                partition.begin,
                 partition.is_redriven,
                 partition.leader_epoch,
             )

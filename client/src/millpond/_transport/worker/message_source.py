@@ -108,16 +108,11 @@ class MessageSource:
         self.is_over = False
         """Whether `end` was called."""
 
-    async def open(self, *, begins_at_end: bool, stops_at_end: bool) -> None:
-        """Start the streams to brokers, after finding the end offsets if the worker starts or stops there."""
-        if begins_at_end or stops_at_end:
-            end = await queue_end(
-                self._connection, self._group, self._topics, self._prefetcher, stops=stops_at_end
-            )
-            if begins_at_end:
-                self._streams.begin = end.offsets
-            if stops_at_end:
-                self._tasks.start(self._end_when_reached(end.reached()), "queue-end")
+    async def open(self, *, stops_at_end: bool) -> None:
+        """Start the streams to brokers, after finding the end offsets if the worker stops there."""
+        if stops_at_end:
+            end = await queue_end(self._connection, self._group, self._topics, self._prefetcher)
+            self._tasks.start(self._end_when_reached(end.reached()), "queue-end")
         self._pulse = self._streams.pulse = watch(f"a worker of group {self._group!r}")
         self._streams.start()
 

@@ -120,11 +120,9 @@ class QueueEnd:
 
 
 async def queue_end(
-    connection: Connection, group: str, topics: Sequence[str], prefetcher: Prefetcher, *, stops: bool
+    connection: Connection, group: str, topics: Sequence[str], prefetcher: Prefetcher
 ) -> QueueEnd:
-    """Ask the leaders where the topics and their priority topics end now. A worker that `stops` there waits
-    for open transactions.
-    """
+    """Ask the leaders where the topics and their priority topics end now. This waits for open transactions."""
 
     def ask() -> Questions:
         known = connection.view.topics
@@ -135,12 +133,8 @@ async def queue_end(
         }
 
     deadline = connection.deadline(None)
-    if stops:
-        questions, ends = await find_whole_ends(connection, ask, deadline)
-        answers = ends.to_resume_from()
-    else:
-        questions = ask()
-        answers = await list_offsets(connection, questions.values(), deadline)
+    questions, ends = await find_whole_ends(connection, ask, deadline)
+    answers = ends.to_resume_from()
     offsets = {
         (questions[key].topic.topic_id, key.partition): answer.high_watermark
         for key, answer in answers.items()
@@ -152,12 +146,9 @@ async def queue_end(
     return QueueEnd(connection, group, offsets, letters)
 
 
-async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]) -> bool:
-    """Make the group start at the end of each topic that is new to it, in all priorities (rule Q11). Return
-    False if some brokers are too old for that: the worker must then send the offsets when it subscribes.
-    """
+async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]) -> None:
+    """Make the group start at the end of each topic that is new to it, in all priorities (rule Q11)."""
     deadline = connection.deadline(None)
-    is_done = True
     await catch_up(connection, deadline)
     for name in topics:
         known = connection.view.topics
@@ -169,9 +160,6 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
         states = (await work.describe(connection, group, dict.fromkeys(ends, 0), deadline)).values()
         if not any(state.begun for state in states):
             await work.begin(connection, group, ends, deadline)
-            # An older broker leaves the field out.
-            is_done = is_done and all(state.HasField("begun") for state in states)
-    return is_done
 
 
 def _offset_questions(topics: Sequence[TopicView]) -> list[OffsetQuestion]:

@@ -153,8 +153,6 @@ class WorkerStreams:
         if options.retries is not None:
             self._worker.retries.SetInParent()
             self._worker.retries.delays_ms.extend(round(1000 * delay) for delay in options.retries)
-        self._retries = math.inf if options.retries is None else len(options.retries)
-        """The number of retries, for brokers that are too old to say which attempt is the last."""
         self._progress = progress
         self._cancelled = cancelled
         self._tasks = Tasks("worker")
@@ -179,8 +177,6 @@ class WorkerStreams:
         """The topics for which a broker has reported redriven dead letters, so that the worker subscribes to
         their dead-letter topics too (rule Q10).
         """
-        self.begin: Mapping[tuple[bytes, int], int] = {}
-        """Where a new group begins, by topic id and partition."""
         self.last_error: MillpondError | None = None
         """Why no messages come from some partition."""
         self.refusal: MillpondError | None = None
@@ -278,7 +274,7 @@ class WorkerStreams:
     def _subscribe(self, now: float) -> None:
         """Subscribe to the partitions that have no subscription, and open the streams that they need."""
         for tier in self._prefetcher.tiers:
-            for stream in tier.plan(self._connection.view, self._topics_of_tier(tier), now, self.begin):
+            for stream in tier.plan(self._connection.view, self._topics_of_tier(tier), now):
                 self._writers[stream] = MessageWriter(self._requests(stream))
                 running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
                 running.add_done_callback(partial(self._on_stream_ended, stream))
@@ -450,8 +446,6 @@ class WorkerStreams:
         ready_before = prefetcher.ready
         for lease in response.leased:
             wait_s = lease.wait_ms / 1000
-            # An older broker does not say which attempt is the last.
-            is_last = lease.last if lease.HasField("last") else lease.failures >= self._retries
             slot = lease.slot if lease.HasField("slot") else None
             leased = Leased(
                 lease.handle,
@@ -464,7 +458,7 @@ class WorkerStreams:
                 deaths=lease.deaths,
                 ttl_ms=lease.ttl_ms,
                 order=_ORDER_NAMES[lease.order],
-                is_last=is_last,
+                is_last=lease.last,
                 is_fresh=lease.fresh,
                 slot=slot,
                 is_spent=lease.spent,
@@ -603,7 +597,6 @@ def _encode_request(request: Request) -> pb.WorkRequest:
                     pb.HeldMessages(ticket=ticket, start=start, end=end)
                     for ticket, start, end in subscription.held
                 ],
-                begin=subscription.begin,
                 redriven_only=subscription.is_redriven,
                 leader_epoch=subscription.leader_epoch,
             )
