@@ -263,7 +263,7 @@ class WorkSession:
             self.credit,
             unpacked=self._dispatchers.unpacked,
             clock=self.clock,
-            # A worker in another language may fail on a lease without a record, if it has the batches of other leases.
+            # Other workers may fail on a lease without a record, if they have the batches of other leases.
             may_share_batches=self.options.terms.follows_order,
         )
         work = PartitionWork(self, handle, dispatcher, leaser, start, may_dead_letter=may_dead_letter)

@@ -122,7 +122,7 @@ class QueueEnd:
 async def queue_end(
     connection: Connection, group: str, topics: Sequence[str], prefetcher: Prefetcher
 ) -> QueueEnd:
-    """Ask the leaders where the topics and their priority topics end now. This waits for open transactions."""
+    """Ask the leaders where the topics and their priority topics end now, after open transactions."""
 
     def ask() -> Questions:
         known = connection.view.topics
