@@ -148,7 +148,7 @@ func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client,
 	c.credential.accepted(c.log)
 	c.watching.Go(func() { c.keepWatching(first) })
 	if c.view.Load().featureLevel < previousLevel {
-		err = errorf(ErrUnsupportedFormat, "the brokers are too old for this client; upgrade them first")
+		err = errorf(ErrUnsupportedFormat, "a broker is too old for this client; stop and upgrade all older brokers")
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil

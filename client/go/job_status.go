@@ -10,7 +10,7 @@ import (
 // the same rules in _jobs/status.py.
 
 const (
-	noMessage    = "millpond-no-message" // the token of a job without a message; brokers refuse to search it
+	noMessage    = "millpond-no-message" // the token of a job without a message
 	doneMsMin    = 3_600_000             // the least time for which the status of a done job is stored
 	cancellingMs = 5000                  // how long others leave a job's end to whoever withdraws its message
 )

@@ -216,6 +216,7 @@ def test_a_body_remembers_an_enqueue_only_once_it_has_committed(millpond_tasks, 
             transaction.set_rollback(rollbacks.pop())
         current().sleep("first", 1)
         current().sleep("second", 1)
+        return text
 
     monkeypatch.setattr(note_once, "function", flow)
     note_once.enqueue("go").result()

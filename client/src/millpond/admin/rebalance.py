@@ -275,7 +275,9 @@ class RebalanceAdmin:
         running.
         """
         if throttle and self._connection.view.feature_level < MOVE_THROTTLE_LEVEL:
-            raise UnsupportedFormat(what="a throttle, until the upgrade of the brokers is final")
+            raise UnsupportedFormat(
+                what="a throttle needs feature level 27; finish the upgrade, or leave it out"
+            )
         planned = {(move.topic, move.partition) for move in moves}
         resumed = [move for move in interrupted_moves(topics) if (move.topic, move.partition) not in planned]
         for name in dict.fromkeys(move.topic for move in moves if move.is_copy):

@@ -419,7 +419,8 @@ def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
         [each for each in status.brokers if each.id in not_ready],
         "running but not ready",
         "wait some seconds: they are starting or stopping. If that does not end, check whether they and the"
-        " other brokers can reach each other at their ports for brokers; their logs say what they wait for",
+        " other brokers can reach each other at their ports for brokers, and none runs a release that is too"
+        " old; their logs say what they wait for",
     )
     yield from problem(
         "out_of_cluster",

@@ -14,11 +14,11 @@ from millpond._jobs.owner.change import Change, Write
 from millpond._jobs.owner.commands import Begin, Delivery, Finish, Sighting
 from millpond._jobs.owner.effects import Find, message_name
 from millpond._jobs.owner.machine import Performed, Searched, decide
-from millpond._jobs.status import JOB
+from millpond._jobs.status import JOB, Status, put_of
 from millpond.errors import InvalidRequest, TooManyKeys
 from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.owner_client import ask
+from millpond.tasks._rules.owner_client import ask, read_history
 from millpond.tasks._unowned_format import histories
 from millpond.tasks.backends.memory import Clock, MemoryPort
 
@@ -108,6 +108,19 @@ async def store_legacy(jobs, call, *entries):
     """Store the first chunk of a job's history, as a legacy SDK does."""
     chunk = encode({"entries": entries, "writer": "a legacy pass"})
     await jobs.port.put([Put(histories._chunk_key(run_of(call), 0), chunk, 0)])
+
+
+@pytest.mark.parametrize("has_status", [False, True])
+async def test_a_signal_is_too_late_after_a_timeout_that_a_legacy_pass_has_stored(jobs, has_status):
+    """Rule J9."""
+    call = replace(new_call(jobs, "job"), token="token" if has_status else "")
+    await jobs.send([call])
+    if has_status:
+        await jobs.port.put([put_of(Status(call, has_begun=True), 0, jobs.port.now_ms())])
+    await store_legacy(jobs, call, Entry("veto", "timed_out", 1, "signal"))
+    with pytest.raises(InvalidRequest):
+        await jobs.signal("job", name="veto", value=b"1")
+    assert not (await read_history(jobs.port, call)).signals
 
 
 async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_signalled_job(jobs):

@@ -497,7 +497,7 @@ class Page(_Answer, frozen=True):
     """Whether the job is cancelled, and runs only to undo its steps."""
     has_output: bool = False
     unread_channels: dict[str, int] = {}
-    """`unread` by channel. Only the answer to `ReadSteps` has it, and not that of an earlier broker."""
+    """`unread` by channel. Only the answer to `ReadSteps` has it."""
 
 
 class Peeked(_Answer, frozen=True):

@@ -236,7 +236,9 @@ class Connection:
             if connection.view.version < 0:
                 raise connection._why_not_open()
             if connection.view.feature_level < PREVIOUS_LEVEL:
-                raise UnsupportedFormat(what="the brokers are too old for this client; upgrade them first")
+                raise UnsupportedFormat(
+                    what="a broker is too old for this client; stop and upgrade all older brokers"
+                )
             if isinstance(authorization, TokenFile):
                 authorization.was_accepted = True
             await connection._aliases.choose_at_start()

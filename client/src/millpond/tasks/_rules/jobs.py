@@ -344,6 +344,8 @@ class Jobs:
         if isinstance(answer, Unknown):
             call = (await self.inspect(command.job, lane)).status.call
             command = replace(command, job=call.id, call=None if call.token else call)
+            if isinstance(command, Signal):  # as in `signal`
+                await import_history(self.port, call, is_last=False)
             answer = await ask(self.port, command)
         if isinstance(answer, Unconverted):
             status = await self.read(command.job)
@@ -467,6 +469,9 @@ class Jobs:
         check_name("a signal's name", name)
         if len(value) > bytes_max:
             raise too_large(len(value), bytes_max)
+        if sent is None and is_id(job) and (known := await self.read(job)) and known.owned is None:
+            # A legacy worker may have stored this wait's timeout, although the status does not say so.
+            await import_history(self.port, known.call, is_last=False)
         command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent), shape=shape)
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
