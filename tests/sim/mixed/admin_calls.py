@@ -24,6 +24,7 @@ from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, T
 from millpond.wire.feature_levels import DECLARATIONS_LEVEL, KEY_SEARCH_LEVEL
 from millpond.wire.names import DEBEZIUM_HEARTBEATS
 from millpond.wire.records.record import TopicPartition
+from millpond_broker.replication import log_maintenance
 from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.provider import URL, SimulatedProvider, name_at
 from tests.sim.cluster.world import Anomaly
@@ -48,6 +49,8 @@ TOPICS: Final = {
 }
 EXPIRY_SECONDS: Final = 5.0
 """Within this time, retention has deleted what no queue needs from SHORT_LIVED."""
+ROUND_SECONDS: Final = 0.5
+"""Between two rounds of log maintenance."""
 CHECKS: Final = (
     "topic",
     "declaration",
@@ -89,7 +92,10 @@ class StoppedGroup(Program):
         await client.admin.alter_queue(SHORT_LIVED, "stopped", ttl=1 if expires else 365 * 86_400)
         async with client.producer() as producer:
             ack = await producer.send(SHORT_LIVED, b"reading")
-        await asyncio.sleep(EXPIRY_SECONDS)
+        # Rounds visit idle partitions in turn. One visit asks for the queue's state, and the next deletes.
+        partitions = sum(len(topic.partitions) for topic in self.world.image.topics.values())
+        rounds = 2 * (partitions // log_maintenance.IDLE_PARTITIONS)
+        await asyncio.sleep(EXPIRY_SECONDS + rounds * ROUND_SECONDS)
         (start,) = (await client.admin.list_offsets(SHORT_LIVED)).values()
         if self.context.is_faultless or not expires:
             _check("whether retention has deleted a backlog", start > ack.offset, expires)
