@@ -81,9 +81,9 @@ class JournalFaults:
             disk.cut(path, self._random.randrange(listed_bytes))
         else:
             in_last_record = listed_bytes - 1
-            disk.flip_bit(
-                path, 8 * self._random.choice((in_last_record, self._random.randrange(listed_bytes)))
-            )
+            position = self._random.choice((in_last_record, self._random.randrange(listed_bytes)))
+            # The file may still have the last damage, which flipping the same bit would repair.
+            disk.flip_bit(path, 8 * position + self._world.counts["journals damaged"] % 8)
         if is_listed:
             self._unreported = f"{path} of broker {self._victim.broker_id} was {how}"
         self._world.note(f"strikes: {self._unreported or 'a journal that is not listed yet'}")
