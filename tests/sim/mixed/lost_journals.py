@@ -83,7 +83,7 @@ class JournalFaults:
             in_last_record = listed_bytes - 1
             position = self._random.choice((in_last_record, self._random.randrange(listed_bytes)))
             # The file may still have the last damage, which flipping the same bit would repair.
-            disk.flip_bit(path, 8 * position + self._world.counts["journals damaged"] % 8)
+            disk.flip_bit(path, 8 * position + self._world.counts.get("journals damaged", 0) % 8)
         if is_listed:
             self._unreported = f"{path} of broker {self._victim.broker_id} was {how}"
         self._world.note(f"strikes: {self._unreported or 'a journal that is not listed yet'}")
