@@ -23,8 +23,8 @@ def _known_to_the_first_leader_only(original: Any, self: ReplicaManager, partiti
     return 0 if partition.leading()[1].config.leader_epoch else original(self, partition)
 
 
-def _shifts_to_the_end(original: Any, answer: Any, to: Any, shift: int | None, committed: Any) -> int:
-    return original(answer, to, shift, committed) if shift is None else answer.high_watermark
+def _shifts_to_the_end(original: Any, answer: Any, to: Any, shift: int | None) -> int:
+    return original(answer, to, shift) if shift is None else answer.high_watermark
 
 
 def _without_a_pattern(original: Any, *arguments: Any) -> Any:
