@@ -99,6 +99,7 @@ type job struct {
 	size        int
 	expiresMs   int64 // 0: never
 	isSuspect   bool
+	isOrdered   bool
 	isAbandoned bool // its handler has passed the time limit, and its outcome no longer counts
 	position    int  // its index in the worker's running
 	ctx         lazyContext
@@ -143,6 +144,7 @@ func (j *job) init(p *workPartition, leased *pb.LeasedMessages, r *Record) {
 	j.Record, j.Priority, j.Attempt = *r, priorities[p.tier], int(leased.Failures)+1
 	j.lease = outcome{ticket: leased.Ticket, start: uint64(r.Offset), end: uint64(r.Offset) + 1}
 	j.partition, j.size, j.isSuspect = p, r.size(), leased.Deaths >= suspectDeaths
+	j.isOrdered = leased.Order != pb.Order_ORDER_NONE
 	j.Topic, j.Partition, j.IsLast = p.topic, int(p.id.number), leased.GetLast()
 	if p.isRedriven {
 		j.revive()

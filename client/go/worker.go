@@ -98,7 +98,7 @@ func OnlyPriorities(only ...Priority) WorkerOption {
 }
 
 // Work handles the messages of a topic's queue, together with the group's other workers in any language. Each
-// message is handled at least once. If the queue has an order, a partition gives one message at a time.
+// message is handled at least once. If the queue has an order, each key runs one message at a time.
 //
 // When the context ends or the client is closed, Work gives back the messages that have not begun, lets
 // running handlers finish, and waits until their outcomes are durable. It then returns nil. After the
@@ -267,23 +267,25 @@ func (w *worker) run(j *job) {
 		}
 		w.mu.Lock()
 		if j.isAbandoned {
-			w.abandoned--
+			if w.abandoned--; j.isOrdered { // the message has kept its key until now (rule Q7)
+				w.settle(j, j.lease.after(w.lateError()))
+			}
 			return
 		}
 		if err == errGoexit { // this goroutine ends, so another takes its place
 			go w.handle()
 		}
-		w.finish(j, result)
+		w.forget(j)
+		w.settle(j, result)
 	}()
 	err = w.handler(&j.ctx, &j.Message)
 }
 
-// finish takes a message from the running ones, and settles it.
-func (w *worker) finish(j *job, result outcome) {
+// forget takes a message from the running ones.
+func (w *worker) forget(j *job) {
 	last := w.running[len(w.running)-1]
 	w.running[j.position], last.position = last, j.position
 	w.running = slices.Delete(w.running, len(w.running)-1, len(w.running))
-	w.settle(j, result)
 }
 
 // abandonOverdue gives up the handlers that ignore their time limit.
@@ -293,21 +295,29 @@ func (w *worker) abandonOverdue(now time.Time) {
 	}
 	w.checkedAt = now
 	patience := min(cancelWait, w.timeLimit)
-	for _, j := range slices.Backward(w.running) { // finish moves the last one forward
+	for _, j := range slices.Backward(w.running) { // forget moves the last one forward
 		if now.Sub(j.ctx.deadline) > patience {
 			w.abandon(j)
 		}
 	}
 }
 
+func (w *worker) lateError() error {
+	return fmt.Errorf("the handler took longer than its time limit of %v", w.timeLimit)
+}
+
 func (w *worker) abandon(j *job) {
-	late := fmt.Errorf("the handler took longer than its time limit of %v", w.timeLimit)
+	late := w.lateError()
 	// The handler still owns the message, so this names it by its lease.
 	w.client.log.Warn("millpond: a handler ignores its time limit; another takes its place",
 		"topic", j.partition.topic, "partition", j.partition.id.number, "offset", j.lease.start, "error", late)
 	j.isAbandoned = true
 	w.abandoned++
-	w.finish(j, j.lease.after(late))
+	if w.forget(j); j.isOrdered {
+		w.wake.raise() // its place is free for another message
+	} else {
+		w.settle(j, j.lease.after(late))
+	}
 	if w.abandoned > w.concurrency+abandonedMax {
 		w.isStopped = true // no further message begins
 		w.failure = errorf(ErrOperationTimeout, "too many handlers hang past their time limit")

@@ -49,8 +49,6 @@ class Worker:
     in_touch_at: float = 0.0
     work: dict[int, Work] = field(default_factory=dict)
     is_cut: bool = False
-    awaited: set[int] = field(default_factory=set)
-    """In order: records that failed, and come again before it goes on."""
 
 
 @dataclass(eq=False)
@@ -74,13 +72,10 @@ class Receipt:
 
 
 class World:
-    """`calm`: no worker is lost, and streams come back at once. `in_order`: workers do one thing after the
-    other, as with `order="strict"`.
-    """
+    """`calm`: no worker is lost, and streams come back at once."""
 
-    def __init__(self, seed: int, *, calm: bool = False, in_order: bool = False) -> None:
+    def __init__(self, seed: int, *, calm: bool = False) -> None:
         self.random = random.Random(seed)
-        self.in_order = in_order
         self.out = {}
         """Records that were handed out with a receipt."""
         self.received = 0
@@ -282,8 +277,6 @@ class World:
             del worker.work[offset]
             if sent.outcome is Verdict.ACK and not answer.lost:
                 self.is_done(offset, answer)
-            elif worker.work and not answer.lost and not answer.unknown and not answer.dead:
-                worker.awaited.add(offset)  # as in the SDK: with nothing behind it, another may get it
 
     def act(self, worker):
         if worker.is_cut:
@@ -291,16 +284,7 @@ class World:
         serving = self.serving()
         if worker.leader not in serving:
             worker.leader = self.random.choice(serving)
-            if self.in_order:  # it has begun only the first one, and forgets the others
-                is_lost = self.now - worker.in_touch_at >= AWAY_SECONDS
-                first = None if is_lost else min([*worker.work, *worker.awaited], default=None)
-                worker.awaited.clear()
-                worker.work = {
-                    offset: work
-                    for offset, work in worker.work.items()
-                    if offset == first or (work.outcome is not None and not is_lost)
-                }
-            terms = Terms(retries_s=(1.0, 5.0), order="strict" if self.in_order else "none")
+            terms = Terms(retries_s=(1.0, 5.0))
             holds = [(work.ticket, Range(offset, offset + 1)) for offset, work in worker.work.items()]
             worker.leader.table.connect(worker.name, holds, self.now, terms)
             for work in worker.work.values():
@@ -311,10 +295,7 @@ class World:
         for offset, work in list(worker.work.items()):
             if work.until > self.now:
                 continue
-            if self.in_order and offset > min([*worker.work, *worker.awaited]):
-                continue
             if work.outcome is None:
-                self.check_order(offset)
                 fails = not self.calm and self.random.random() < 0.2
                 work.outcome = Verdict.NACK if fails else Verdict.ACK
                 self.failures[offset] += fails
@@ -330,20 +311,9 @@ class World:
 
     def got(self, worker, offset, lease):
         self.leased[offset] += 1
-        worker.awaited.discard(offset)
         self.check(offset, worker.leader, worker)
-        until = self.now + lease.wait_s + self.random.uniform(0, 3)
+        until = self.now + self.random.uniform(0, 3)
         worker.work[offset] = Work(lease.ticket, until)
-
-    def check_order(self, offset):
-        """Rule Q7."""
-        if not self.in_order:
-            return
-        progress = self.machine._stored[KEY].progress
-        for before in range(progress.head, offset):
-            is_dead = before in progress.redeliveries and progress.redeliveries[before].is_dead
-            if before not in self.handled and progress.is_open(before) and not is_dead:
-                raise Violation(f"record {offset} was worked on before {before}")
 
     def check(self, offset, leader, worker=None):
         """Somebody gets this record."""
@@ -368,7 +338,7 @@ class World:
             self.elect()
         if self.calm:
             return
-        if self.random.random() < 0.05 and not self.in_order:
+        if self.random.random() < 0.05:
             self.administrate()
         worker = self.random.choice(self.workers)
         match self.random.randrange(40):
@@ -391,7 +361,7 @@ class World:
             self.lead(leader)
         for worker in self.workers:
             self.act(worker)
-        if not self.calm and not self.in_order:
+        if not self.calm:
             self.receive()
 
 

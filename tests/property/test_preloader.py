@@ -11,7 +11,6 @@ import pytest
 from millpond.wire.errors import BrokerNotReady, OperationTimeout
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.queues.backup import Restoring
-from millpond_broker.queues.message_keys import KEEP_SECONDS
 from millpond_broker.replication import log_maintenance
 from millpond_broker.replication.preloader import FRESH_SECONDS, LOADING_MAX, WAIT_SECONDS_MAX, Preloader
 from millpond_broker.storage.page_cache import BLOCK_BYTES
@@ -70,10 +69,9 @@ async def parked_behind_their_key(world, client):
         (await anext(messages)).nack()
         await anext(messages)
         await evict(world)
-        await asyncio.sleep(3 * KEEP_SECONDS)
-        await evict(world)
+        await asyncio.sleep(1)
         described = await client.admin.describe_queue("t", "g")
-        assert (described.waiting, described.leased) == (3, 3)
+        assert (described.waiting, described.leased) == (3, 1)
 
 
 async def receipts(world, client):

@@ -37,13 +37,6 @@ def test_a_change_of_the_leader_repeats_no_message():
         assert set(run(seed, calm=True).leased.values()) == {1}
 
 
-@pytest.mark.search
-def test_in_order_no_message_is_begun_before_those_in_front_of_it_are_done():
-    """Rule Q7."""
-    worlds = [run(seed, in_order=True) for seed in SEEDS]
-    assert sum(world.failures.total() for world in worlds) > 10 * len(SEEDS), "handlers failed"
-
-
 # --- planted bugs --------------------------------------------------------------------------------------
 
 _receipts_init = Receipts.__init__
@@ -104,11 +97,6 @@ def reopened_records_are_not_stored(self):
     return _step_change(self)._replace(reopened=())
 
 
-def partitions_pass_on_before_failures_are_stored(_self):
-    """Rule Q7."""
-    return False
-
-
 def receipts_are_forgotten_by_the_next_leader(self, changes, now, now_ms, **others):
     """Rule Q2."""
     _receipts_init(self, changes, now, now_ms, **others)
@@ -122,7 +110,6 @@ class Bug(NamedTuple):
     name: str
     instead: Callable
     named: str
-    in_order: bool = False
 
 
 BUGS = [
@@ -135,13 +122,6 @@ BUGS = [
     Bug(PendingChanges, "settle", purged_records_are_not_stored, "came again"),
     Bug(Step, "change", reopened_records_are_not_stored, "never came"),
     Bug(Receipts, "__init__", receipts_are_forgotten_by_the_next_leader, "void before|never settled"),
-    Bug(
-        LeaseTable,
-        "_has_unstored_redeliveries",
-        property(partitions_pass_on_before_failures_are_stored),
-        "worked on before",
-        in_order=True,
-    ),
     Bug(table, "AWAY_SECONDS", 1.0, "by two"),
 ]
 
@@ -154,4 +134,4 @@ def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
         monkeypatch.setitem(QueueMachine._deciders, StoreProgress, bug.instead)
     begin_search()
     with pytest.raises(Violation, match=bug.named):
-        deque((run(seed, in_order=bug.in_order) for seed in range(SEEDS_MAX)), maxlen=0)
+        deque((run(seed) for seed in range(SEEDS_MAX)), maxlen=0)

@@ -14,7 +14,7 @@ from millpond._transport.backup import restoring
 from millpond_broker.core.cluster import log_reports, planner
 from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
-from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
+from millpond_broker.core.queues.placement import deferring, in_order, in_turns, lines
 from millpond_broker.core.replication import bulk_window
 from millpond_broker.core.replication.rounds import Rounds, Step
 from millpond_broker.core.schedules import changes
@@ -38,7 +38,8 @@ SMALL_BOUNDS = (
     (pending_changes, "STEP_RECORDS_MAX", 9),
     (deferring, "WAITING_MAX", 8),
     (deferring, "SPARE_PARKED", 0),
-    (successors, "BYTES_MAX", 12 * successors.SIZE_BYTES_MIN),
+    (deferring, "UNREAD_MAX", 6),
+    (lines, "BYTES_MAX", 12 * lines.SIZE_BYTES_MIN),
     (in_order, "ROUND_KEYS", 2),
     (in_turns, "ADMITTED_MAX", 6),
     (store, "PAGE_OFFSETS", 16),
@@ -48,7 +49,7 @@ SMALL_BOUNDS = (
 )
 """Module, name and value."""
 OF_CLUSTERS = (
-    (successors, "OPEN_MIN", 2),
+    (lines, "OPEN_MIN", 2),
     (key_rates, "KEYS_MAX", 2),
     (slots, "UNUSED_MAX", 3),
     (key_reader, "READ_BYTES", 2000),

@@ -43,6 +43,8 @@ KINDS: Final[dict[str, dict[str, Any]]] = {
     "slots": {},
     "rate": {},
     "turns": {"fair": "key"},
+    "order, turns": {"order": "key", "fair": "key"},
+    "order, rate": {"order": "key"},
 }
 """Each with the options of its workers."""
 SICK: Final = b"sick"
@@ -117,9 +119,9 @@ class Backlog:
             raise Anomaly("settled-again", f"{entry}")
         self.starts.begin(entry, 0 if self.kind == "slots" and entry.key == SICK else None, message)
         sick = sum(each.key == SICK for each in self.starts.begun)
-        if self.kind == "order":
+        if "order" in self.kind:
             judge_order(self.subscription, entry)
-        elif self.kind == "rate" and sick and "clock" not in self._context.faults:
+        if "rate" in self.kind and sick and "clock" not in self._context.faults:
             self._judge_rate(sick)
         elif (
             self.kind == "turns" and self._is_undisturbed and sick == len(self.starts.begun) > len(KEYS) // 2
@@ -245,13 +247,13 @@ class BacklogWorker(QueueWorker):
     def _may_begin(self, message: Message[Any, Any]) -> bool:
         backlog = self._backlog
         backlog.first_asked_at = min(backlog.first_asked_at, self.model.now())
-        if backlog.kind == "rate":
+        if "rate" in backlog.kind:
             return message.take_token(RATE, SICK)
         return backlog.kind != "slots" or message.take_slot(SLOTS, SICK)
 
     async def _settle(self, entry: Entry, message: Message[Any, Any], *, is_sick: bool) -> None:
         backlog, ticket = self._backlog, lease_of(message).ticket
-        if is_sick and (backlog.kind != "rate" or any(backlog.held_up())):
+        if is_sick and ("rate" not in backlog.kind or any(backlog.held_up())):
             await message.nack(reason=f"down {entry.offset % 3}")
             if entry not in self.subscription.done:  # otherwise the answer may only mean that it is settled
                 backlog.failed[entry] = ticket, message.attempt

@@ -10,13 +10,12 @@ the messages of a priority are owed like those of their topic, and every pause e
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import suppress
 from typing import Any, Final
 
 from millpond._core.queue_topics import dead_letter
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS, companion
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import MillpondError
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.backlogs import judge_order
@@ -139,8 +138,7 @@ class Operator(Program):
             elif "pause" in features and self.context.phase is Phase.BUSY and self.chance("pauses", 0.5):
                 await client.admin.pause_queue(topic.name, subscription.name)
             if self.chance("retries now", 0.5):
-                with suppress(InvalidRequest):  # the queue is ordered, and has workers
-                    await client.admin.retry_now(topic.name, subscription.name)
+                await client.admin.retry_now(topic.name, subscription.name)
             if "letters" in features:
                 await client.admin.redrive(topic.name, subscription.name)
 

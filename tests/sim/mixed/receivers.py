@@ -28,7 +28,7 @@ from millpond._transport.connection.channel import Link, may_have_arrived
 from millpond._transport.connection.watch import METADATA
 from millpond.client import Client
 from millpond.receipts import Outcome, Received
-from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, QueueFull, RecordTooLarge
+from millpond.wire.errors import LeaseLost, MillpondError, QueueFull, RecordTooLarge
 from tests.sim.cluster.world import Anomaly
 from tests.sim.loop import OWNER
 from tests.sim.mixed.context import Program, RunContext
@@ -161,12 +161,12 @@ class Receiver(Program):
 
     async def _try_order(self, client: Client) -> None:
         await self._settle(client, await self._receive(client, 1), "release")
-        await self._alter(client, order="key")
-        try:
-            got = await self._receive(client, 1)
-        except InvalidRequest:
-            return
-        self._expect(False, "stale-setting", f"an ordered queue answers a receive with {got}")
+        await self._alter(client, order="strict")
+        got = await self._receive(client, 100)
+        partitions = [message.partition for message in got]
+        self._expect(
+            len(set(partitions)) == len(got), "stale-setting", f"a strict queue hands out {got} at once"
+        )
 
     async def _try_topic(self, client: Client) -> None:
         config = {"timestamp_type": "append", "record_bytes_max": 100}

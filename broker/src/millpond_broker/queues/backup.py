@@ -103,7 +103,7 @@ class Saving:
         failures = {}
         table = self._dispatchers.running(group, partition.topic_id, number)
         if table is not None and is_queue_of_app(partition.name.topic.removesuffix(DEAD_LETTERS)):
-            failures = failures_if_workers_die(table, self._now_ms())
+            failures = failures_if_workers_die(table)
         rest, lines = split_part(await self._read_part(ReadProgress(key, history=partition.history()), b""))
         state, pages = decode_head(lines.split(b"\n"))
         progress = state.progress

@@ -18,9 +18,10 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, CorruptBatch, UnsupportedFormat
-from millpond.wire.ranges import Range
-from millpond.wire.records.batch import Batch
+from millpond.wire.companions import EXPIRES
+from millpond.wire.errors import BrokerNotReady, CorruptBatch, MillpondError, UnsupportedFormat
+from millpond.wire.ranges import OFFSET_MAX, Range
+from millpond.wire.records.batch import Batch, decode_batch, parse_batch
 from millpond.wire.records.compacted import is_lost
 from millpond.wire.records.excerpts import Unpacked, decoded_bytes
 from millpond.wire.records.header import parse_header
@@ -274,6 +275,24 @@ class LeasePayload:
         for batch in run[1:]:
             self._keep(batch.header.base_offset, batch, end)
         return self._keep(offset, first, end)
+
+
+def expiry_of(partition: Partition, unpacked: UnpackedBatches, offset: int, ttl_ms: int, now: float) -> int:
+    """Return when a message expires, by its own time to live and its queue's `ttl_ms`, in ms since 1970.
+    OFFSET_MAX: never, or the message cannot be read without waiting for the disk.
+    """
+    times = [OFFSET_MAX]
+    with suppress(MillpondError, ValueError):
+        if unpacked.find(partition.leader, offset, now) is not None or partition.is_cached(offset):
+            payload = LeasePayload(partition, unpacked, lambda _lost: None, now)
+            payload.add(Range(offset, offset + 1))
+            decoded = decode_batch(parse_batch(payload.pack()))
+            at = decoded.offsets.index(offset)
+            if ttl_ms:
+                times.append(decoded.timestamps[at] + ttl_ms)
+            if decoded.headers is not None and (own := decoded.headers[at].get(EXPIRES)):
+                times.append(int(own))
+    return min(times)
 
 
 def _visible(partition: Partition, stored: Sequence[StoredBatch]) -> list[Batch]:

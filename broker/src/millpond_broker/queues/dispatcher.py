@@ -19,30 +19,29 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, OffsetOutOfRange, Outcome
 from millpond.wire.ranges import Range
 from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.queues.administration import offsets_with_needed_keys
 from millpond_broker.core.queues.cancelling import to_be_stopped
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Settlement
+from millpond_broker.core.queues.leases import Answer, Settlement
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.rate import SharedBucket
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
+from millpond_broker.queues.batches import expiry_of
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
 from millpond_broker.queues.filter_reader import FilterReader, FilterTurns
 from millpond_broker.queues.flush_timer import AT_ONCE_MS
 from millpond_broker.queues.key_reader import KeyReader
-from millpond_broker.queues.message_keys import MessageKeys
-from millpond_broker.queues.ordering import OFFER_SECONDS, PartitionOwnership, WorkerSubscription
 from millpond_broker.queues.step_writer import Ask, StepWriter
+from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.gaps import gaps_of
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
@@ -64,14 +63,37 @@ IDLE_SECONDS: Final = 60.0
 """A dispatcher ends after this long without a worker, unless it has deferred messages or a filter, which
 are costly to load. The next worker starts a new one.
 """
-UNPARKED_SECONDS: Final = 1.0
-"""The delay of a message that asks for a slot and cannot be parked: either the queue has an order, of which
-the worker has not heard yet, or this broker has not heard of the feature level.
-"""
+OFFER_SECONDS: Final = 1.0
+"""The time after which messages that no worker has taken are offered again, to other workers."""
 
-T = TypeVar("T")
 Died = Callable[[Partition, str, Sequence[Death]], None]
 """Called with the messages of a group that have failed permanently."""
+
+
+class WorkerSubscription(Protocol):
+    """A worker's subscription to one partition, as its dispatcher sees it.
+
+    `PartitionWork` implements this for a stream, and `ReceiptCall` for a single call.
+    """
+
+    worker: str
+    """The worker's id."""
+
+    @property
+    def credit(self) -> int:
+        """How many messages the worker can take now."""
+
+    def ready(self) -> int:
+        """Notify the worker that there may be messages, and return how many it can take now."""
+
+    def settled(self, answer: Answer) -> None:
+        """Notify the worker that an outcome, or another change that it requested, is stored."""
+
+    def cancelled(self, ticket: int, offset: int) -> None:
+        """Notify the worker that a message which it holds was cancelled. This may be repeated."""
+
+    def end(self, error: MillpondError) -> None:
+        """End the subscription with this error."""
 
 
 class Handover(NamedTuple):
@@ -114,12 +136,12 @@ class Dispatcher:
         counters: QueueCounters,
         died: Died,
         filter_turns: FilterTurns,
+        unpacked: UnpackedBatches,
     ) -> None:
         """Create the dispatcher; `run` loads its state.
 
         `has_lease`: returns whether this broker may act as a leader.
         `settings`: returns the queue's current settings.
-        `level`: returns the cluster's feature level.
         `bucket`: given a rate and the time, returns the queue's token bucket and this broker's share.
         `count`: returns the topic's number of partitions.
         `handover`: from the last dispatcher of this leadership; None if there was none.
@@ -136,6 +158,7 @@ class Dispatcher:
         """None until the state is loaded, and again once the dispatcher is ending."""
         self.counters: Final = counters
         self._ask = ask
+        self._unpacked = unpacked
         self._clock = clock
         self._has_lease = has_lease
         self._settings = settings
@@ -154,7 +177,6 @@ class Dispatcher:
 
         self._subscriptions: dict[str, WorkerSubscription] = {}
         """By worker id, in round-robin order."""
-        self._ownership: Final = PartitionOwnership(partition.name.partition, self._subscriptions, count)
         self._wake = asyncio.Event()
         self._watcher: Final = _LogWatcher(self._on_log_change)
         self._offer_timer: asyncio.TimerHandle | None = None
@@ -171,7 +193,6 @@ class Dispatcher:
 
         self._key_reader = KeyReader(partition, self.wake, self.note_lost)
         self._filter_reader = FilterReader(partition, self.wake, filter_turns)
-        self._keys: Final = MessageKeys(partition)
         self._letter_writer = DeadLetterWriter(partition, group, letters, wake_dispatcher=self.wake)
         self._step_writer = StepWriter(
             self.key,
@@ -228,11 +249,7 @@ class Dispatcher:
         self._wake.set()
 
     def interrupt(self) -> None:
-        """Disconnect the ordered workers that have lost messages, as to an administrator or to retention.
-
-        They must reconnect and report what they hold, because other messages may wait behind the lost ones
-        (rule Q7).
-        """
+        """Disconnect the workers that hold successors which cannot start. They reconnect (rule Q7)."""
         if self.table is None:
             return
         for worker in self.table.take_interrupted():
@@ -319,10 +336,6 @@ class Dispatcher:
         lost.add(*records)
         self._wake.set()
 
-    async def with_keys(self, question: Callable[[], T]) -> T:
-        """Answer a question about the table that may need the keys of messages; see `MessageKeys.answer`."""
-        return await self._keys.answer(question)
-
     # --- offering messages ----------------------------------------------------------------------------
 
     def _on_log_change(self) -> None:
@@ -351,27 +364,20 @@ class Dispatcher:
         # The task has to settle what retention has removed, and to store that.
         was_trimmed = partition.log.log_start != table.log_start
         # The task has to read the keys of new records, or judge them, before they can be leased.
-        must_read_first = bool(table.records.key_source) or table.records.filter_verdicts is not None
+        must_read_first = (
+            bool(table.records.key_source) or table.is_in_order or table.records.filter_verdicts is not None
+        )
         if was_trimmed or must_read_first:
             return False
-        # With an order, the task decides which worker has the partition.
-        needs_owner = table.is_in_order
-        # The rate is used up, and the task offers again once the bucket has tokens.
-        awaits_tokens = bool(self._has_room_at)
-        return not (needs_owner or awaits_tokens)
+        # If the rate is used up, the task offers again once the bucket has tokens.
+        return not self._has_room_at
 
     def _offer_again(self) -> None:
         self._offer_timer = None
         self._wake.set()
 
     def _offer(self, table: LeaseTable, messages: int, now: float) -> None:
-        """Wake workers round-robin until their credit covers the messages. In an ordered queue, one
-        gets all.
-        """
-        in_order = table.is_in_order
-        is_for_owner = in_order and messages > 0
-        if is_for_owner and self._ownership.offer(table, now):
-            return
+        """Wake workers round-robin until their credit covers the messages."""
         served = []
         for worker, subscription in self._subscriptions.items():
             if messages <= 0:
@@ -379,8 +385,6 @@ class Dispatcher:
             credit = subscription.ready()
             if credit:
                 served.append(worker)
-                if in_order:
-                    break
                 messages -= credit
         for worker in served:  # they go behind the others
             self._subscriptions[worker] = self._subscriptions.pop(worker)
@@ -388,15 +392,13 @@ class Dispatcher:
     # --- how much a worker may take -------------------------------------------------------------------
 
     def room(self, subscription: WorkerSubscription, rate: float, now: float, weight: float = 0.0) -> int:
-        """Return how many messages a worker may take now, by its credit, the order and the rate.
+        """Return how many messages a worker may take now, by its credit and the rate.
 
         `rate`, `weight`: the group's messages a second, and the weight of this partition's priority, as the
         worker specifies them. 0: the queue's rate, and the default weight.
         """
         table = self.table
         if table is None or table.is_unlisted(subscription.worker):
-            return 0
-        if table.is_in_order and not self._ownership.may_take(table, subscription, now):
             return 0
         rate = rate or table.settings.rate or 0.0
         if table.settings.rate and main_topic_of(self.group):  # a task's rate never lifts its queue's
@@ -423,19 +425,12 @@ class Dispatcher:
         if self._bucket is not None:
             self._bucket.take(self._priority, messages)
 
-    def parking(self, table: LeaseTable, settlement: Settlement) -> Settlement:
-        """Return the outcome to apply for messages that ask for a slot (rule Q16).
-
-        If they can be parked, they are refunded to the queue's rate, since they have not run. Otherwise they
-        are released with a delay.
-        """
-        if table.is_in_order:
-            return settlement._replace(limit=None, delay_s=UNPARKED_SECONDS)
+    def refund(self, settlement: Settlement) -> None:
+        """Refund messages that ask for a slot to the queue's rate, since they have not run (rule Q16)."""
         if self._bucket is not None:
             self._bucket.refund(settlement.records.end - settlement.records.start)
             self._has_room_at = 0.0
             self._wake.set()
-        return settlement
 
     # --- life -----------------------------------------------------------------------------------------
 
@@ -535,7 +530,9 @@ class Dispatcher:
             is_quiet=self._is_quiet,
             holders=loaded.holders,
             truncations=loaded.truncations,
-            key_of=self._keys.find,
+            expiry_of=lambda offset, ttl_ms: expiry_of(
+                self.partition, self._unpacked, offset, ttl_ms, self._clock.monotonic()
+            ),
             gaps=lambda: gaps_of(self.partition),
         )
         table.follow(self._settings())
@@ -552,7 +549,6 @@ class Dispatcher:
                 tasks.create_task(self._letter_writer.run(table.letters), name="dead letters"),
             ]
             idle_since = self._clock.monotonic()
-            keeps_keys = False
             while self._is_leading and self.partition.log is not None:
                 if not self._has_lease():
                     await self._wait_for_lease(table)
@@ -565,9 +561,6 @@ class Dispatcher:
                 bounds = self.partition.stable_bounds()
                 if self._is_deleted():
                     break
-                if table.is_in_order and not keeps_keys:
-                    keeps_keys = True
-                    helpers.append(tasks.create_task(self._keep_keys(table), name="keys"))
                 table.advance(bounds.log_start, bounds.high_watermark)
                 table.changes.add_expired(self.counters.expired_to_store)
                 self.counters.expired_to_store = 0
@@ -588,9 +581,6 @@ class Dispatcher:
             self._stop()  # a worker that connects while the tasks end gets no messages
             for task in helpers:
                 task.cancel()
-
-    async def _keep_keys(self, table: LeaseTable) -> None:
-        await self._keys.keep(lambda: offsets_with_needed_keys(table, self._clock.now_ms()))
 
     def _tick(self, table: LeaseTable, now: float) -> None:
         """Tick the table, tell workers what it has taken from them, and pass it the verdicts and keys

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady
@@ -49,8 +49,6 @@ wait in vain for each in turn.
 """
 AWAITED_RECORDS_MIN: Final = 2000
 """The least share of a partition."""
-
-T = TypeVar("T")
 
 
 class Dispatchers:
@@ -148,6 +146,7 @@ class Dispatchers:
             count=lambda: self._count(topic_id),
             died=self._died,
             filter_turns=self._filter_turns,
+            unpacked=self.unpacked,
             handover=self._handovers.get(leader, {}).get(group),
             has_letters=self._has_letters(topic_id),
             counters=self.counters.get((group, topic_id, number)) or QueueCounters(),
@@ -219,16 +218,6 @@ class Dispatchers:
             table = await self._read_table(dispatcher, group, topic_id, number)
         _follow_log_end(table, partition)
         return table
-
-    async def with_keys(self, group: str, topic_id: bytes, number: int, question: Callable[[], T]) -> T:
-        """Answer a question about a table from `view`, which may need the keys of messages.
-
-        Without a running dispatcher, no worker holds a message, and keys make no difference.
-        """
-        dispatcher = self._running.get((group, topic_id.hex(), number))
-        if dispatcher is None:
-            return question()
-        return await dispatcher.with_keys(question)
 
     async def _read_table(
         self, dispatcher: Dispatcher, group: str, topic_id: bytes, number: int

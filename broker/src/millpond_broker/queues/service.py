@@ -208,9 +208,7 @@ class WorkQueues:
         """Return a group's progress in a partition that this broker leads."""
         table = await self._dispatchers.view(*queue, end or 0)
         count_hidden = hidden_offset_counter(self._partitions.find(queue.topic_id, queue.number))
-        return await self._dispatchers.with_keys(
-            *queue, lambda: describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
-        )
+        return describe(table, self._clock.now_ms(), end, count_hidden=count_hidden)
 
     async def count_reopenable(self, queue: Queue, ranges: Sequence[Range]) -> int | None:
         """Return how many of these messages `change` would reopen; None in a dead-letter topic."""
@@ -247,13 +245,9 @@ class WorkQueues:
         # Messages in these states are listed from ranges of offsets, so gaps in the log must be left out.
         gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
         parts = pairwise([start, *listing_ends(table, state, start)])
-
-        def list_part(first: int, end: int) -> list[Listed]:
-            now_ms = self._clock.now_ms()
-            return list_records(table, state, now_ms, first, limit - len(listed), reason=reason, end=end)
-
         for first, end in [between for part in parts for between in gaps.missing(*part)]:
-            listed += await self._dispatchers.with_keys(*queue, partial(list_part, first, end))
+            now_ms = self._clock.now_ms()
+            listed += list_records(table, state, now_ms, first, limit - len(listed), reason=reason, end=end)
             if len(listed) >= limit:
                 return listed
             await asyncio.sleep(0)
@@ -362,12 +356,10 @@ class WorkQueues:
             while True:
                 table = await call.wait_for_table()
                 now = self._clock.monotonic()
-                if table.is_in_order:
-                    raise InvalidRequest(reason="messages of a queue with an order go to workers only")
                 is_admitted = table.admit(redriven_only=wanted.redriven_only)
                 call.credit = max(1, wanted.messages_max) if is_admitted else 0
                 room = 0
-                if is_admitted and table.records.available(now):
+                if is_admitted and _receivable(table, now):
                     room = dispatcher.room(call, 0.0, now)
                 if room:
                     if not wanted.messages_max:
@@ -380,7 +372,7 @@ class WorkQueues:
                     preloaded = None
                     leased = await self._hand_out(dispatcher, table, call, room, wanted)
                     if leased:
-                        return leased, table.records.available(self._clock.monotonic()) > 0
+                        return leased, _receivable(table, self._clock.monotonic())
                 if now >= until:
                     may_take = is_admitted and wanted.messages_max > 0
                     if not (may_take and self._expects_messages(dispatcher, table, call, end)):
@@ -398,7 +390,7 @@ class WorkQueues:
         """Whether a call that has got nothing may yet get a message that is ready, from before `end`."""
         now = self._clock.monotonic()
         dispatcher.catch_up(table, now)
-        if table.records.available(now):
+        if _receivable(table, now):
             return dispatcher.room(call, 0.0, now) > 0
         return table.records.is_preparing(end, self._clock.now_ms())
 
@@ -413,7 +405,7 @@ class WorkQueues:
         leased = list[Leased]()
         answers = 0
         try:
-            while room > 0 and not payload.is_full and table.records.available(now):
+            while room > 0 and not payload.is_full and _receivable(table, now):
                 offset, _ = next_read(table.records, now)
                 wake = dispatcher.wake if leased else None
                 end = payload.reach(table.records, offset, wake)
@@ -535,3 +527,9 @@ def _without_lost(partition: Partition, ranges: Sequence[Range], leader_epoch: i
     """Return the offsets that still have the records which they had in a leader epoch (rule 3)."""
     kept_end = partition.resumed_at(max((part.end for part in ranges), default=0), leader_epoch)
     return [Range(part.start, min(part.end, kept_end)) for part in ranges if part.start < kept_end]
+
+
+def _receivable(table: LeaseTable, now: float) -> bool:
+    """Whether a caller without a stream can get a message now. It gets only the first one of each key."""
+    table.records.turn_to(None)
+    return table.records.available(now) > 0

@@ -107,7 +107,7 @@ class SingleMessages:
             raise BrokerNotReady(reason="retention has removed messages during the search") from None
         if message is None:
             return None
-        located = await self._dispatchers.with_keys(*queue, partial(self._locate, table, message.offset))
+        located = self._locate(table, message.offset)
         if located.state in (State.SETTLED, State.DEAD) and table.changes.is_unstored(message.offset):
             async with ReceiptCall(self._dispatchers.of(*queue)) as call:
                 table = await call.wait_for_table()

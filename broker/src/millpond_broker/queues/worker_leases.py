@@ -69,11 +69,6 @@ class Credit:
         return self.granted_bytes - self.used_bytes
 
 
-def is_fair(table: LeaseTable) -> bool:
-    """Whether the keys of a queue take turns (rule Q19). Only an order or turns need keys."""
-    return bool(table.records.key_source) and not table.is_in_order
-
-
 class Leaser:
     """Makes the leases of one worker in one partition, and remembers which batches the worker has."""
 
@@ -110,7 +105,10 @@ class Leaser:
         """
         # Whole batches suit only new messages. With a filter, they would bring the worker all that it
         # rejects.
-        if not table.records.has_due(now) and table.records.filter_verdicts is None:
+        if (
+            not (table.records.key_source or table.records.has_due(now))
+            and table.records.filter_verdicts is None
+        ):
             leased = self._lease_with_batches(table, room, now, partitions, on_preloaded)
             if leased is not None:
                 return leased
@@ -160,7 +158,7 @@ class Leaser:
         )
         leased: list[Leased] = []
         while room > 0 and not payload.is_full:
-            due = records.first_due(now)
+            due = table.first_due(self._worker, now)
             if due is None and not records.available(now):
                 break
             first = records.next_offset if due is None else due
@@ -197,4 +195,4 @@ class Leaser:
         self._credit.messages -= messages
         self._dispatcher.charge_rate_limit(messages)
         self._counters.count_delivery(lease, self._clock.now_ms() - sent_ms)
-        return Leased(self._handle, lease, data, table.ttl_ms, is_fair(table))
+        return Leased(self._handle, lease, data, table.ttl_ms, table.records.is_fair)

@@ -22,7 +22,7 @@ from millpond_broker.core.queues.leases import Answer, Settled, Settlement, Term
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.dispatcher import Dispatcher
 from millpond_broker.queues.dispatchers import Dispatchers
-from millpond_broker.queues.worker_leases import CHUNK_BYTES, Credit, Leased, Leaser, is_fair
+from millpond_broker.queues.worker_leases import CHUNK_BYTES, Credit, Leased, Leaser
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -312,7 +312,7 @@ class WorkSession:
             # built directly because `_replace` is slow.
             settlement = Settlement((work, numbered.caller), *numbered[1:])
             if settlement.limit is not None:
-                settlement = work.dispatcher.parking(table, settlement)
+                work.dispatcher.refund(settlement)
             table.settle(work.worker, settlement, now_ms)
 
     def hurry(self, interval_ms: int) -> None:
@@ -502,7 +502,7 @@ class WorkSession:
         if not table.records.available(now):
             table.records.look_ahead(now)
             return []
-        if is_fair(table):  # the keys of other partitions must not wait for a whole credit
+        if table.records.is_fair:  # the keys of other partitions must not wait for a whole credit
             room = min(room, max(1, credit_before // (len(self._ready) + 1)))
         try:
             leased = work.leaser.lease(

@@ -18,8 +18,8 @@ import grpc
 
 from millpond._streams.message_writer import Messages
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import InvalidRequest
-from millpond.wire.fair import is_fair_option
+from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.fair import checked_fair
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import Range
 from millpond.wire.records.batch import encode_batch
@@ -351,9 +351,10 @@ def _decode_worker(worker: pb.Worker, client_id: str, address: str) -> WorkerOpt
     if not 0 <= worker.weight < math.inf:
         raise InvalidRequest(reason=f"a weight of {worker.weight} is not valid")
     if worker.fair:
-        is_valid = order == "none" and is_fair_option(worker.fair)
-        if not is_valid:
-            raise InvalidRequest(reason="fair must be key or header:NAME, and cannot go with an order")
+        try:
+            checked_fair(worker.fair, order)
+        except InvalidConfig as error:
+            raise InvalidRequest(reason=str(error)) from None
     terms = Terms(
         concurrency=max(1, worker.concurrency),
         retries_s=retries_s,
@@ -362,6 +363,7 @@ def _decode_worker(worker: pb.Worker, client_id: str, address: str) -> WorkerOpt
         order=order,
         rate=worker.rate,
         follows_order=worker.follows_order,
+        takes_recalls=worker.takes_recalls,
         is_keyless_free=worker.keyless_free,
         fair=worker.fair,
         process=worker.process[:PROCESS_CHARACTERS_MAX],
@@ -454,7 +456,6 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
         failures=lease.failures,
         deaths=lease.deaths,
         batches=leased.batches,
-        wait_ms=math.ceil(1000 * lease.wait_s) if lease.wait_s else None,
         last=lease.is_last,
         order=_ORDER_NUMBERS[lease.order],
         ttl_ms=leased.ttl_ms,
@@ -467,11 +468,12 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
 
 def _encode_settled(settled: Settled) -> pb.Settled:
     assert isinstance(settled.caller, int), "the number of the settlement"
-    if not (settled.lost or settled.unknown or settled.dead):
+    if not (settled.lost or settled.unknown or settled.dead or settled.recalled):
         return pb.Settled(number=settled.caller)  # the usual case
     return pb.Settled(
         number=settled.caller,
         lost=_encode_ranges(settled.lost),
         unknown=_encode_ranges(settled.unknown),
         dead=_encode_ranges(settled.dead),
+        recalled=_encode_ranges(settled.recalled),
     )

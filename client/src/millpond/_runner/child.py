@@ -67,10 +67,7 @@ class _RemoteLease:
         self.was_cancelled = False
 
     def slot_key(self) -> int | None:
-        slot = self._facts.slot
-        if isinstance(slot, str):
-            raise InvalidRequest(reason=slot)
-        return slot
+        return self._facts.slot
 
     def may_have_run(self) -> bool:
         return self._facts.may_have_run
@@ -124,7 +121,7 @@ class _Unpickler(pickle.Unpickler):
 class _Child:
     """The child's end of the connection to the worker: the `Source` of messages for its handlers."""
 
-    is_shared = False
+    is_shared = is_ordered = False
 
     def __init__(self, connection: socket.socket, frames: Frames, setup: Setup) -> None:
         self.is_over = False

@@ -60,8 +60,8 @@ class LeaseFacts(NamedTuple):
     is_redriven: bool
     may_have_run: bool
     receipt: Receipt | None
-    slot: int | str | None
-    """What `Holder.slot_key` returns. A text is the reason of the InvalidRequest that it raises."""
+    slot: int | None
+    """What `Holder.slot_key` returns."""
 
 
 def frame(*items: object) -> bytes:

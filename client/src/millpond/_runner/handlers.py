@@ -52,6 +52,10 @@ class Source(Protocol):
         """Whether another worker can start a message that is released."""
 
     @property
+    def is_ordered(self) -> bool:
+        """Whether later messages may have to wait for the outcome of one."""
+
+    @property
     def has_ready(self) -> bool:
         """Whether `take` may have a message. May be read in any thread.
 
@@ -152,8 +156,10 @@ class Handlers:
         """When `finish` stops waiting for handlers, on the loop's clock."""
         self.executors: dict[Executor, None] = {}
         """The executors in service. Abandoned ones are not among them."""
-        self._abandoned: dict[Executor, None] = {}
-        """The executors whose handlers cannot be stopped, and which were replaced."""
+        self._abandoned: dict[Executor, Message[Any, Any] | None] = {}
+        """The executors whose handlers cannot be stopped, and which were replaced. In an ordered queue, each
+        has the message that fails when its handler returns.
+        """
         self.failure: BaseException | None = None
         """Why the worker cannot continue."""
 
@@ -233,16 +239,29 @@ class Handlers:
     def _time_limit_error(self) -> TimeoutError:
         return TimeoutError(f"the handler took longer than its time limit of {self._work.limit_s:g} s")
 
+    def _fail_unless_ordered(self, message: Message[Any, Any]) -> Message[Any, Any] | None:
+        """Fail a message whose handler runs on past its time limit. In an ordered queue, return the message
+        instead. It keeps its key, and the caller fails it when the handler has ended (rule Q7).
+        """
+        if self._source.is_ordered and message.outcome is None:
+            message.defer()
+            return message
+        self._fail_overdue(message)
+        return None
+
+    def _fail_overdue(self, message: Message[Any, Any] | None) -> None:
+        if message is not None:
+            self._fail_soon(message, self._time_limit_error())
+
     def _abandon(self, executor: Executor, message: Message[Any, Any]) -> None:
         """Give up on a handler that cannot be stopped: fail its message, and drop its executor."""
-        self._fail_soon(message, self._time_limit_error())
+        self._abandoned[executor] = self._fail_unless_ordered(message)
         _log.warning(
             "%s has been at message %s for more than %g s; another takes its place",
             executor.name,
             message.id,
             self._work.limit_s,
         )
-        self._abandoned[executor] = None
         failure = None
         if len(self._abandoned) > self._work.concurrency + ABANDONED_MAX:
             what = f"each of {len(self._abandoned)} handlers that cannot be stopped"
@@ -306,7 +325,7 @@ class Handlers:
     def _leave(self, executor: Executor, failure: BaseException | None = None) -> None:
         """Remove an executor that has ended."""
         self.executors.pop(executor, None)
-        self._abandoned.pop(executor, None)
+        self._fail_overdue(self._abandoned.pop(executor, None))
         self._on_executor_ended(failure)
 
     def _on_executor_ended(self, failure: BaseException | None) -> None:

@@ -81,9 +81,9 @@ class _Child:
         """Whether the process was replaced, and gets no more jobs."""
         self.has_hung_jobs = False
         """Whether a handler does not stop, so that the process must be killed instead of asked to exit."""
-        self.overrunning: set[int] = set()
-        """The numbers of jobs that have failed at their time limit, but whose handlers keep running until the
-        process's other jobs have ended. They are no longer in `jobs`.
+        self.overrunning: dict[int, Message[Any, Any] | None] = {}
+        """The numbers of jobs that are past their time limit, but whose handlers keep running until the
+        process's other jobs have ended. They are no longer in `jobs`. The values are as in `_abandoned`.
         """
         self.start_error = ""
         """The traceback with which the process has reported that it cannot work."""
@@ -155,6 +155,8 @@ class ProcessHandlers(Handlers):
             self._on_start_failure(child.start_error or f"it {how}")
         jobs = list(child.jobs.values())
         running_count = len(jobs) + len(child.overrunning)
+        for number in list(child.overrunning):
+            self._fail_overdue(child.overrunning.pop(number))
         for job in jobs:
             message = job.message
             assert message is not None, "a job has one"
@@ -275,7 +277,7 @@ class ProcessHandlers(Handlers):
                     job.message.put_back(limit)
                     self._end_job_if_settled(child, job)
             case "ended", (number, memory_bytes):
-                child.overrunning.discard(number)
+                self._fail_overdue(child.overrunning.pop(number, None))
                 if (job := child.jobs.get(number)) is not None:
                     job.has_ended = True
                     if memory_bytes > (self._pool.memory_bytes_max or math.inf):
@@ -393,8 +395,7 @@ class ProcessHandlers(Handlers):
         child.has_hung_jobs = True
         self._retire(child)
         if pong.is_set():
-            self._fail_soon(message, self._time_limit_error())
-            child.overrunning.add(job.number)
+            child.overrunning[job.number] = self._fail_unless_ordered(message)
             self._end_job(child, job)
         else:
             self._kill(child)
@@ -432,14 +433,9 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
         "expires_at": message.expires_at,
         "trace": getattr(message, "trace", None),
     }
-    slot: int | str | None
-    try:
-        slot = message.lease.slot_key()
-    except InvalidRequest as refusal:
-        slot = refusal.reason
     lease = message.lease
     lease_facts = LeaseFacts(
-        lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slot
+        lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, lease.slot_key()
     )
     record = (*message[:6],)  # all fields but the headers
     contents = record, message.headers or None, attributes, lease_facts

@@ -50,7 +50,7 @@ class _CallLease(LocalHolder):
 class ProcessCalls:
     """Gives calls to a pool, as its `Source`. The processes start at the first call."""
 
-    is_over = is_shared = False
+    is_over = is_shared = is_ordered = False
 
     def __init__(self, work: Work) -> None:
         handler: Handler

@@ -24,6 +24,7 @@ class Handling:
     """
 
     is_shared = has_ready = True
+    is_ordered = False
 
     def __init__(
         self, group: Group, worker: WorkerState, take: Callable[[], Message[Any, Any] | None]

@@ -70,7 +70,7 @@ class WorkRequest(_message.Message):
     def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ..., awaited: bool = ..., credit_bytes: _Optional[int] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free", "fair", "weight", "process")
+    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free", "fair", "weight", "process", "takes_recalls")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +82,7 @@ class Worker(_message.Message):
     FAIR_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
+    TAKES_RECALLS_FIELD_NUMBER: _ClassVar[int]
     group: str
     worker_id: str
     concurrency: int
@@ -93,7 +94,8 @@ class Worker(_message.Message):
     fair: str
     weight: float
     process: str
-    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ..., fair: _Optional[str] = ..., weight: _Optional[float] = ..., process: _Optional[str] = ...) -> None: ...
+    takes_recalls: bool
+    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ..., fair: _Optional[str] = ..., weight: _Optional[float] = ..., process: _Optional[str] = ..., takes_recalls: bool = ...) -> None: ...
 
 class RetryDelays(_message.Message):
     __slots__ = ("delays_ms",)
@@ -235,16 +237,18 @@ class LeasedMessages(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ..., spent: bool = ..., fair: bool = ...) -> None: ...
 
 class Settled(_message.Message):
-    __slots__ = ("number", "lost", "unknown", "dead")
+    __slots__ = ("number", "lost", "unknown", "dead", "recalled")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     DEAD_FIELD_NUMBER: _ClassVar[int]
+    RECALLED_FIELD_NUMBER: _ClassVar[int]
     number: int
     lost: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     unknown: _containers.RepeatedCompositeFieldContainer[OffsetRange]
     dead: _containers.RepeatedCompositeFieldContainer[OffsetRange]
-    def __init__(self, number: _Optional[int] = ..., lost: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., unknown: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., dead: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
+    recalled: _containers.RepeatedCompositeFieldContainer[OffsetRange]
+    def __init__(self, number: _Optional[int] = ..., lost: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., unknown: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., dead: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., recalled: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class OffsetRange(_message.Message):
     __slots__ = ("start", "end")

@@ -30,6 +30,11 @@ def checked_fair(fair: str | None, order: str = "none") -> str:
         return ""
     if not is_fair_option(fair):
         raise InvalidConfig(key="fair", reason=f"{fair!r} is neither 'key' nor such as 'header:tenant'")
-    if order != "none":
-        raise InvalidConfig(key="fair", reason="a queue cannot have both an order and fair turns")
+    check_fair_order("fair", fair, order)
     return fair
+
+
+def check_fair_order(key: str, fair: str, order: str) -> None:
+    """Raise InvalidConfig for the setting `key`, unless these turns are possible with this order."""
+    if order != "none" and (fair, order) != ("key", "key"):
+        raise InvalidConfig(key=key, reason="with an order, only keys can take turns: set both to 'key'")

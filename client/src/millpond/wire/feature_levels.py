@@ -26,3 +26,5 @@ KEY_WRITERS_LEVEL: Final = 27
 """A topic remembers whether the SDK or a Kafka client has placed its keys (rule 84)."""
 MOVE_THROTTLE_LEVEL: Final = 27
 """A reassignment stores its own throttle, and `catch_up_rate` is only a limit that a user sets (rule 79)."""
+FAIR_ORDER_LEVEL: Final = 27
+"""A queue can have both `order` and `fair` (rule Q19)."""

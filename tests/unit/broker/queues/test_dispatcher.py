@@ -181,7 +181,7 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
         assert [each.caller for each in (await taken(session, NOTHING)).settled] == [7]
 
 
-@pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "letter_producer", "depth"])
+@pytest.mark.parametrize("what", ["is_full", "leased_to", "letter_producer", "depth"])
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, monkeypatch, what):
     queue = Queue()
     queue.connect()
@@ -190,9 +190,7 @@ async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, monk
     dispatcher._step_writer._flush_timer.hurry = asked.append
     dispatcher._step_writer.store_soon(table)
     assert asked == []
-    if what == "is_in_order":
-        table.is_in_order = True
-    elif what == "is_full":
+    if what == "is_full":
         monkeypatch.setattr(available_records, "OPEN_MAX", 0)
     elif what == "depth":
         table.settings = replace(DEFAULTS, depth=1)

@@ -19,13 +19,11 @@ from functools import cache
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
-from millpond.wire.errors import InvalidRequest
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.deferred.keys import KIND, SLOT
 from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
-from millpond_broker.core.queues.order import COLD_KEY
 from millpond_broker.core.queues.progress import (
     Progress,
     Redelivery,
@@ -268,14 +266,14 @@ def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
         return Located(State.DEAD, listed)
     if offset in table.receipts:
         return Located(State.LEASED, listed, has_begun=True)
-    if entry.due_ms > now_ms and not entry.is_out:  # also if an ordered worker holds it already
+    if entry.due_ms > now_ms and not entry.is_out:
         return Located(State.WAITING, listed._replace(due_ms=entry.due_ms))
-    if any(_list_deferred(table, State.WAITING, now_ms, Range(offset, offset + 1))):
+    is_deferred_waiting = any(_list_deferred(table, State.WAITING, now_ms, Range(offset, offset + 1)))
+    if is_deferred_waiting or offset in table.blocked_successors(now_ms):
         return Located(State.WAITING, listed)
     for name, worker in table.workers.items():
         if any(offset in held.left for held in worker.held.values()):
-            started = table.possibly_started_offsets(worker, now_ms)
-            has_begun = started is None or offset in started
+            has_begun = offset in table.possibly_started_offsets(worker)
             return Located(State.LEASED, listed._replace(worker=name), has_begun)
     return Located(State.READY, listed)
 
@@ -334,13 +332,7 @@ def retry_now(table: LeaseTable, offsets: Iterable[int], now_ms: int) -> tuple[i
     """End the retry delays of failed records, and skip all other records (rule Q24).
 
     Return how many delays have ended, and the offsets to pass again once the pending steps are stored.
-    Raises InvalidRequest if the queue is ordered and has workers.
     """
-    if table.is_in_order and table.workers:
-        raise InvalidRequest(
-            reason="the workers of an ordered queue time its retries themselves; stop them, retry, and start"
-            " them again"
-        )
     retried = 0
     unstored = []
     for offset in offsets:
@@ -483,68 +475,11 @@ def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:
 
 
 def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
-    """Return the worker of each leased record by offset, and the sorted offsets that await a retry.
-
-    In ordered delivery a worker may hold a record that cannot start yet. That record counts as waiting.
+    """Return the worker of each leased record by offset, and the sorted offsets that await a retry, or wait
+    behind a record that does.
     """
-    held = _holders_by_offset(table)
-    waiting = _offsets_awaiting_retry(table, now_ms)
-    if table.is_in_order:
-        for offset in list(held):
-            entry = table.changes.latest_redelivery(offset)
-            if entry is None or entry.is_out:
-                continue
-            if entry.due_ms > now_ms:
-                del held[offset]
-                waiting.append(offset)
-        for offset in _offsets_blocked_by_key(table, held, waiting):
-            del held[offset]
-            waiting.append(offset)
-        waiting.sort()
-    return held, waiting
-
-
-def offsets_with_needed_keys(table: LeaseTable, now_ms: int) -> set[int]:
-    """Return the records whose keys a description or the death of a worker would look up now."""
-    if not table.is_in_order:
-        return set()
-    held = _holders_by_offset(table)
-    if not held:
-        return set()
-    return {*held, *_offsets_awaiting_retry(table, now_ms)}
-
-
-def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
-    """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7).
-
-    A record whose key would have to be read from the disk (`COLD_KEY`) blocks nothing.
-    """
-    if not waiting or not held:
-        return []
-    first_waiting_by_key: dict[object, int] = {}
-    for offset in sorted(waiting):
-        first_waiting_by_key.setdefault(table.key_of(offset), offset)
-    first_waiting_by_key.pop(COLD_KEY, None)
-    blocked = []
-    first_waiting = min(waiting)
-    for offset in sorted(held):
-        if offset < first_waiting:
-            continue
-        worker = table.workers.get(held[offset])
-        if worker is None:  # it is out with a receipt
-            continue
-        terms = worker.terms
-        order = terms.order_with(table.settings.order)
-        if order == "key":
-            key = table.key_of(offset)
-            # An older worker does not say whether records without a key wait for each other.
-            are_keyless_free = terms.is_keyless_free or not terms.follows_order
-            is_free = key is None and are_keyless_free
-            if not is_free and first_waiting_by_key.get(key, offset) < offset:
-                blocked.append(offset)
-        elif order == "strict":
-            blocked.append(offset)
-    return blocked
+    waiting = {*_offsets_awaiting_retry(table, now_ms), *table.blocked_successors(now_ms)}
+    return _holders_by_offset(table), sorted(waiting)
 
 
 def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
@@ -565,7 +500,7 @@ def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     entries = {
         offset: entry
         for offset, entry in table.progress.redeliveries.items()
-        if table.awaits_lease(offset) or offset in table.doubtful
+        if table.records.awaits_lease(offset) or offset in table.doubtful
     }
     for step in table.changes.unstored_steps():
         entries |= step.redeliveries

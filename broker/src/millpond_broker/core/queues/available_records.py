@@ -49,10 +49,8 @@ LATE_SECONDS: Final = 0.25
 REOPENED_MAX: Final = 1_000
 """The most reopened records that get a ticket in one step."""
 
-Picked = tuple[Range, Redelivery, float]
-"""Records to lease, their history, and the seconds that they must wait before they start. It is a plain
-tuple, since one is made for each lease.
-"""
+Picked = tuple[Range, Redelivery]
+"""Records to lease, and their history. It is a plain tuple, since one is made for each lease."""
 
 
 def _is_due(entry: Redelivery, now_ms: int) -> bool:
@@ -135,7 +133,7 @@ class AvailableRecords:
         not_counted = progress.reopened.count + self._changes.settling
         if progress.passed.count:
             not_counted += progress.passed.count_before(self.next_offset)
-        if self._chooser.may_defer:
+        if self._chooser.may_defer and not self._placement.is_in_order:
             not_counted += self._parked.count
         elif self._parked.count:  # nothing else bounds their number
             not_counted += min(self._parked.count, PARKED_MAX)
@@ -156,9 +154,7 @@ class AvailableRecords:
             count = len(self._waiting)  # not all of them need be due
         if not self.key_source:
             return count + self._count_leasable_new_records(self.high_watermark)
-        if self._placement.first_admitted() is not None:
-            count += len(self._placement.admitted)
-        return count
+        return count + self._placement.count_leasable()
 
     def _count_leasable_new_records(self, end: int) -> int:
         """How many new records below `end` can be leased now, straight from the log."""
@@ -192,12 +188,24 @@ class AvailableRecords:
     @property
     def needs_tick(self) -> bool:
         """Whether a lease or an outcome may let more records be leased, before its step is even stored."""
-        if self._waiting.is_in_order:
-            return True  # the partition may be free for another worker, or a key for its next records
         if self.is_full:
             return True  # an outcome makes room
         # Deferred records may have room to be woken, and a filter settles only a little ahead of the leases.
         return self._placement.needs_tick or self.filter_verdicts is not None
+
+    @property
+    def is_fair(self) -> bool:
+        """Whether keys take turns (rule Q19)."""
+        return self._placement.is_fair
+
+    @property
+    def awaits_outcomes(self) -> bool:
+        """Whether records may be waiting until the outcomes of earlier ones are stored (rule Q7)."""
+        return self._placement.is_in_order and bool(self._placement.admitted or self._progress.deferred.count)
+
+    def awaits_lease(self, offset: int) -> bool:
+        """Whether a record is open, and waits only for its due time, its turn or a worker."""
+        return offset in self._waiting or offset in self._placement.admitted
 
     def is_unleased(self, offset: int) -> bool:
         """Whether it is certain that a record without a `Redelivery` was never leased."""
@@ -211,6 +219,10 @@ class AvailableRecords:
         return self._placement.count_ordered_keys(unplaced=max(0, self.high_watermark - self.next_offset))
 
     # --- what is next -----------------------------------------------------------------------------------
+
+    def turn_to(self, worker: str | None) -> None:
+        """Make the next record one that this worker may get. None: a caller that takes no successors."""
+        self._placement.turn_to(worker)
 
     def has_due(self, now: float) -> bool:
         """Whether the next lease is of a record before `next_offset`."""
@@ -228,8 +240,8 @@ class AvailableRecords:
         first_waiting = self._waiting.first_offset()
         if first_waiting is None:
             return admitted
-        # Retries and new records take turns (rule Q17), unless there is an order.
-        is_turn_of_new = self._new_in_turn > 0 and not self._waiting.is_in_order
+        # Retries and new records take turns (rule Q17).
+        is_turn_of_new = self._new_in_turn > 0
         if is_turn_of_new and first_waiting in self._progress.slots:
             # A slot is idle until its record is leased, so only a record with a token waits (rule Q20).
             is_turn_of_new = self._progress.redeliveries[first_waiting].has_rate
@@ -239,21 +251,21 @@ class AvailableRecords:
             return admitted
         return first_waiting
 
-    def pick(self, records_max: int, now: float, end: int | None) -> list[Picked]:
+    def pick(self, records_max: int, now: float, end: int | None, worker: str | None = None) -> list[Picked]:
         """Remove up to this many records, which the caller has to lease: first due ones, then new ones.
 
         `end`: the caller has read the new records up to this offset. It reads any due records one by one, so
-        each of those is picked alone. None: there is no such limit.
+        each of those is picked alone. None: there is no such limit. `worker`: as in `turn_to`.
         """
         due_end = OFFSET_MAX if end is None else 0
         new_end = self.high_watermark if end is None else end
         picked = []
         while records_max > 0:
-            due = self.pick_due(records_max, now, due_end)
+            due = self.pick_due(records_max, now, due_end, worker)
             if due is None:
                 break
             picked.append(due)
-            records, _, _ = due
+            records, _ = due
             records_max -= records.end - records.start
         if self._new_in_turn > 0 and self._waiting.next_at <= now:  # retries wait for the end of this turn
             records_max = min(records_max, self._new_in_turn)
@@ -264,26 +276,28 @@ class AvailableRecords:
         if end > start:
             self.advance_next_offset(end)
             self._new_in_turn -= end - start
-            picked.append((Range(start, end), NEVER_LEASED, 0.0))
+            picked.append((Range(start, end), NEVER_LEASED))
         return picked
 
-    def pick_due(self, records_max: int, now: float, end: int) -> Picked | None:
+    def pick_due(self, records_max: int, now: float, end: int, worker: str | None) -> Picked | None:
         """Remove `first_due`, and the records directly behind it and before `end` that may share
         its lease.
         """
+        self._placement.turn_to(worker)
         start = self.first_due(now)
         if start is None:
             return None
         end = max(start + 1, min(end, start + records_max))
+        redeliveries = self._progress.redeliveries
+        entry = redeliveries.get(start, NEVER_LEASED)
         if start not in self._waiting:  # it is admitted, and its key has the turn
             if self._waiting.next_at <= now:
                 end = min(end, start + self._new_in_turn)
-            records = self._placement.take_admitted(end)
+            records = self._placement.take_admitted(end, worker)
             self._new_in_turn -= records.end - start
-            return records, NEVER_LEASED, 0.0
-        redeliveries = self._progress.redeliveries
-        due_at = self._waiting.pop()
-        entry = redeliveries.get(start, NEVER_LEASED)
+            return records, entry
+        self._waiting.pop()
+        self._placement.note_leased(start, worker)
         at = start + 1
         if entry is NEVER_LEASED:  # only records without a history share a lease
             end = self._open_until(start, end)
@@ -301,7 +315,7 @@ class AvailableRecords:
             if self._retries_in_turn >= TURN_RECORDS:
                 self._retries_in_turn = 0
                 self._new_in_turn = TURN_RECORDS
-        return Range(start, at), entry, max(0.0, due_at - now)
+        return Range(start, at), entry
 
     def _open_until(self, start: int, end: int) -> int:
         """Return the first offset of a range that is settled or deferred, or else `end`."""
@@ -337,7 +351,7 @@ class AvailableRecords:
 
     def _assign_tickets_to_reopened(self) -> None:
         """Give reopened records new tickets before they are leased, which voids their earlier tickets."""
-        if len(self._waiting) >= REOPENED_MAX:
+        if len(self._waiting) + self._placement.count_leasable() >= REOPENED_MAX:
             return
         if any(self._reopened_last in step.redeliveries for step in self._changes.unstored_steps()):
             return  # the last ones count as reopened until their tickets are stored
@@ -384,8 +398,6 @@ class AvailableRecords:
             return unread
         if self.next_offset >= self._placeable_end or self.is_closed:
             return None
-        if self._waiting.is_in_order and self.doubtful:
-            return None  # a doubtful record may be the first of any key
         if self._changes.may_move and self._placement.may_place_new(OPEN_MAX - self.open_count):
             return self.next_offset
         return None
@@ -403,7 +415,6 @@ class AvailableRecords:
         placement = self._placement
         if placement.unread is not None:
             placement.learn(*keys, now_ms)
-            self._hold_back()
             return len(keys.hashes)
         first = self.next_offset
         end = min(keys.end, self._placeable_end, first + PLACED_MAX)
@@ -428,7 +439,7 @@ class AvailableRecords:
         return at - first
 
     def give_up_keys(self) -> None:
-        """Keep an order without keys from now on, since the keys of some records cannot be read."""
+        """Keep a strict order from now on, since the keys of some records cannot be read."""
         self._chooser.has_keys = False
         self._chooser.choose(self._settings)
 
@@ -515,13 +526,13 @@ class AvailableRecords:
         self._hold_back()
 
     def _hold_back(self) -> None:
-        """Keep waiting records from being leased past the placement's barrier, or past the last stable
-        offset.
+        """Keep waiting records from being leased past the last stable offset.
 
         A new leader redelivers all that the last one may have leased, which can include records of open
         transactions (rule 21).
         """
-        self._waiting.hold_from(min(self._stable_end, self._placement.barrier))
+        self._waiting.hold_from(self._stable_end)
+        self._placement.hold_from(self._stable_end)
 
     def advance_next_offset(self, offset: int) -> None:
         """Advance `next_offset` to at least `offset`, and past any settled or deferred records there."""
@@ -533,30 +544,30 @@ class AvailableRecords:
                     break
                 self.next_offset = part.end
 
-    def settle_at_once(self, records: OffsetSet) -> bool:
+    def settle_at_once(self, records: OffsetSet) -> None:
         """Remove records from wherever they wait, and settle them in the progress before their step is
         stored.
-
-        Return whether one of them was waiting to be redelivered.
         """
         self._parked.discard(records)
-        were_waiting = self._waiting.discard(records)
-        had_redelivery = any(offset in self._progress.redeliveries for offset in were_waiting)
+        self._waiting.discard(records)
         for offset in among(self._waking, records):
             del self._waking[offset]
         self._placement.drop(records)
         self._progress.apply(Change([*records]))
         for part in records:
             self.doubtful.discard(*part)
-        return had_redelivery
 
     def finish(self, parts: Iterable[Range]) -> None:
-        """Note that records which were held are done or dead, so that the next ones of their keys
-        may follow.
-        """
-        if self.key_source:
-            for part in parts:
-                self._placement.finish(part)
+        """Note that records are stored as done or dead, so that the next ones of their keys may follow."""
+        self._placement.finish(parts)
+
+    def busy_behind(self, offset: int) -> Sequence[int]:
+        """Return the later records of this one's key that somebody may hold, in order."""
+        return self._placement.busy_behind(offset)
+
+    def key_of(self, offset: int) -> int:
+        """Return a number that two open records share only if one has to wait for the other."""
+        return self._placement.key_of(offset)
 
     def woken_by(self, step: Step) -> list[int]:
         """Return the records that a step has woken, and that have not been settled since."""
@@ -598,18 +609,18 @@ class AvailableRecords:
                 self._changes.set_redelivery(Range(offset, offset + 1), entry)
         self.doubtful.discard(0, OFFSET_MAX)
 
-    def tick(self, now: float, now_ms: int, *, partitions: int, has_owner: bool) -> bool:
+    def tick(self, now: float, now_ms: int, *, partitions: int) -> bool:
         """Replace the placement if another one was chosen, and let it wake the records that are needed soon.
 
-        Return whether ordered workers have to give back what they have not begun. `has_owner`: whether one of
-        them has the partition.
+        Return whether an order has ended or changed, so that workers have to give back their successors.
         """
+        was_in_order = self._placement.is_in_order
         is_replaced = self._replace_placement_if_chosen(now, now_ms)
         placement = self._placement
         placement.share_among(partitions)
-        if not (self._waiting.is_in_order and self.doubtful):  # a doubtful record may be the first of any key
-            free = len(self._waiting) + len(placement.admitted) + len(self._waking)
-            placement.tick(now_ms, held=self.open_count - free, open_max=OPEN_MAX)
+        self._hold_back()
+        free = len(self._waiting) + len(placement.admitted) + len(self._waking)
+        placement.tick(now, now_ms, held=self.open_count - free, open_max=OPEN_MAX)
         tick_ms = placement.tick_ms
         if tick_ms is None:
             self.tick_at = None
@@ -621,15 +632,13 @@ class AvailableRecords:
             placement.note_unplaced(self._stable_end - self.next_offset, now)
             self.look_ahead(now)
         self._hold_back()
-        if is_replaced and has_owner:
-            return True  # the new placement lacks the keys of the records that the owner holds
-        return placement.must_take_back(now_ms)
+        return is_replaced and was_in_order
 
     def _replace_placement_if_chosen(self, now: float, now_ms: int) -> bool:
         """Hand all records that await a lease or a slot to a newly chosen placement. Return whether
         there is one.
         """
-        placement = self._chooser.next_placement(self._places)
+        placement = self._chooser.next_placement(self._places, self._open_records)
         if placement is None:
             return False
         offsets = [*self._waiting.offsets(), *self._parked.take_all(), *self._placement.admitted]
@@ -639,6 +648,17 @@ class AvailableRecords:
         placement.place(sorted(offsets), now, now_ms)
         return True
 
+    def _open_records(self) -> OffsetSet:
+        """Return the records that await a lease or a slot, may be held, or are coming back."""
+        progress = self._progress
+        records = OffsetSet(progress.passed.missing(progress.head, self.next_offset))
+        dead = (offset for offset, entry in progress.redeliveries.items() if entry.is_dead)
+        for offset in (*dead, *self._waking):
+            records.discard(offset, offset + 1)
+        for part in progress.reopened:
+            records.discard(*part)
+        return records
+
     def note_changed_due_times(self) -> None:
         """Note that the due times of deferred records have changed."""
         self._placement.plan_visits()
@@ -646,6 +666,10 @@ class AvailableRecords:
     def count_blocked(self, end: int, now_ms: int) -> int:
         """Count the deferred records before `end` that are not due, or wait behind a record that is not."""
         return self._placement.count_blocked(end, now_ms)
+
+    def blocked_successors(self, now_ms: int) -> Iterable[int]:
+        """Return the open records that wait behind a record that is not due."""
+        return self._placement.blocked_successors(now_ms)
 
     def is_key_blocked(self, key: int, now_ms: int) -> bool:
         """Whether the deferred records of a key wait behind a record that is not due."""

@@ -17,17 +17,26 @@ parts that it hands out. They reach no deeper, and assign nothing (`tests/archit
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from millpond.wire.clocks import is_ahead
 from millpond.wire.key_rates import slot_name
-from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range, ranges_of
 from millpond_broker.core.queues.available_records import AvailableRecords, Picked
 from millpond_broker.core.queues.filter_verdicts import FilterVerdicts
 from millpond_broker.core.queues.holders import ANYBODY, Holders, HoldersChange
-from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
-from millpond_broker.core.queues.order import possibly_started, possibly_started_in_order
+from millpond_broker.core.queues.leases import (
+    AttemptHistory,
+    Held,
+    Lease,
+    Settled,
+    Settlement,
+    Terms,
+    Verdict,
+    Worker,
+)
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD, Death, PendingChanges
 from millpond_broker.core.queues.pending_dead_letters import Letters
@@ -38,6 +47,7 @@ from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress,
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.slots import Parked
+from millpond_broker.core.queues.started import possibly_started, possibly_started_in_order
 from millpond_broker.core.queues.truncations import ProgressTruncation, void_from
 from millpond_broker.core.queues.waiting import Waiting
 
@@ -47,12 +57,10 @@ SILENCE_SECONDS_MIN: Final = 10.0
 """The least silence that ends a worker, however short the queue's lease: workers ping every 3 or 4 s."""
 LEADER_LEASE_SECONDS: Final = 5.0
 """How long after an election the previous leader may still grant leases."""
-COLD_KEYS_SECONDS: Final = 0.1
-"""The time between two checks of whether the keys of a dead worker's records have come from the disk."""
 
 
-def _no_key(_offset: int) -> None:
-    return None
+def _never(_offset: int, _ttl_ms: int) -> int:
+    return OFFSET_MAX
 
 
 class LeaseTable:
@@ -84,7 +92,7 @@ class LeaseTable:
         is_quiet: bool = False,
         holders: Iterable[int] = (ANYBODY,),
         truncations: Sequence[ProgressTruncation] = (),
-        key_of: Callable[[int], object] = _no_key,
+        expiry_of: Callable[[int, int], int] = _never,
         gaps: Callable[[], OffsetSet] = OffsetSet,
     ) -> None:
         """Take over a group's stored progress.
@@ -96,6 +104,7 @@ class LeaseTable:
         `jitter`: returns a random number from 0 to 1.
         `has_letters`: whether records can become dead letters; False in a dead-letter topic.
         `has_unsized_batches`: as in `Letters`.
+        `expiry_of`: given an offset and the queue's `ttl_ms`, returns when that record expires at the latest.
         `is_quiet`: no worker can hold a lease of an earlier leader.
         """
         self.progress: Final = progress
@@ -107,7 +116,9 @@ class LeaseTable:
         self.records: Final = AvailableRecords(
             places, self._chooser, epoch_start, now, has_letters=has_letters
         )
-        self.outcomes: Final = Outcomes(places, jitter, has_letters=has_letters)
+        self.outcomes: Final = Outcomes(
+            self.changes, self.records, jitter, self._due_by, has_letters=has_letters
+        )
         self.letters: Final = Letters(self.changes, has_unsized_batches=has_unsized_batches)
 
         self.doubtful: Final = self.records.doubtful
@@ -128,21 +139,14 @@ class LeaseTable:
         self.log_start = 0
         self.gaps = gaps
         """Returns the offsets at which the log has lost its records, or has skipped ahead (rule 52)."""
-        self.key_of = key_of
-        """Returns the key of a record, or COLD_KEY. Only a worker's death and descriptions need it
-        (rule Q7).
-        """
+        self._expiry_of = expiry_of
 
         self.workers: Final[dict[str, Worker]] = {}
         """The workers by id, including those that have time left to reconnect."""
-        self.members_version = 0
-        """A counter that increases when workers join or leave."""
         self.is_in_order = False
-        """Whether one worker at a time has the partition, and gets its records in the order of offsets."""
-        self.owner: str | None = None
-        """In ordered delivery, the one worker that has the partition."""
+        """Whether the queue's settings or a worker ask for an order."""
         self._interrupted: dict[str, None] = {}
-        """Ordered workers that must reconnect, because records were taken from them or the order changed."""
+        """Workers that must reconnect, because they hold successors that cannot start."""
         self._check_workers_at = now
         """The earliest time at which a worker may have been silent or disconnected for too long."""
 
@@ -187,10 +191,6 @@ class LeaseTable:
 
     # --- for counts and listings ------------------------------------------------------------------------
 
-    def awaits_lease(self, offset: int) -> bool:
-        """Whether a record is open, and waits only for its due time or for a worker."""
-        return offset in self._waiting
-
     def first_accepted(self, start: int) -> int:
         """Return the first offset from `start` on that the filter is not known to reject."""
         verdicts = self.filter_verdicts
@@ -213,7 +213,7 @@ class LeaseTable:
 
         return count
 
-    # In the next three, records wait behind others only while there are workers. So a purge of a stopped
+    # In the next four, records wait behind others only while there are workers. So a purge of a stopped
     # queue's waiting records takes only those that have failed.
 
     def count_blocked(self, end: int, now_ms: int) -> int:
@@ -221,6 +221,10 @@ class LeaseTable:
         if not self.workers:
             return self.progress.deferred.count_not_due(now_ms, end)
         return self.records.count_blocked(end, now_ms)
+
+    def blocked_successors(self, now_ms: int) -> Iterable[int]:
+        """Return the open records that wait behind a record that is not due."""
+        return self.records.blocked_successors(now_ms) if self.workers else ()
 
     def is_key_blocked(self, key: int, now_ms: int) -> bool:
         """Whether the deferred records of a key wait behind a record that is not due."""
@@ -252,19 +256,14 @@ class LeaseTable:
         # The coordinator must be told too, or it would keep the state of these records for ever.
         self.changes.pending.settled += gone
         self.letters.drop_before(log_start)
-        self._settle_at_once(gone)
+        self.records.settle_at_once(gone)
         for part in gone:
             self.receipts.end(part)
         self.records.advance_next_offset(log_start)
 
-    def _settle_at_once(self, records: OffsetSet) -> None:
-        had_redelivery = self.records.settle_at_once(records)
-        if had_redelivery:  # the records of an ordered worker may wait for that redelivery
-            self._interrupt_ordered_workers()
-
     def drop(self, records: OffsetSet) -> None:
         """Settle records regardless of who holds them. The caller adds them to the next step."""
-        self._settle_at_once(records)
+        self.records.settle_at_once(records)
         for offset in self.receipts.offsets():
             if offset in records:
                 self.receipts.end(Range(offset, offset + 1))
@@ -273,7 +272,7 @@ class LeaseTable:
                 lost = [part for left in held.left for part in records.within(*left)]
                 for part in lost:
                     held.left.discard(*part)
-                if lost and self.is_in_order:
+                if lost and self.is_in_order:  # the worker must not begin them, nor wait for them
                     self._interrupted[name] = None
                 self._remove_lease_if_empty(worker, held)
         self.records.advance_next_offset(self.progress.head)
@@ -301,7 +300,6 @@ class LeaseTable:
         state = self.workers.get(worker)
         if state is None:
             state = self.workers[worker] = Worker(terms, now)
-            self.members_version += 1
         self._holders.join(worker)
         state.away_since = None
         state.silent_since = now
@@ -315,8 +313,6 @@ class LeaseTable:
             reported.setdefault(ticket, OffsetSet()).add(*records)
             self._reclaim_doubtful_records(state, ticket, records)
         self._give_back_unreported(state, reported)
-        if self.owner == worker:
-            self.owner = None  # it gets nothing new until what it gave back is stored, since that goes first
         self.records.look_ahead(now)
 
     def _reclaim_doubtful_records(self, worker: Worker, ticket: int, records: Range) -> None:
@@ -371,7 +367,6 @@ class LeaseTable:
         """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
         state = self.workers.pop(worker, None)
         self._chooser.leave(worker)
-        self.members_version += 1
         if state is not None:
             for held in state.held.values():
                 tried = AttemptHistory(held.lease.failures, held.lease.deaths)
@@ -416,11 +411,6 @@ class LeaseTable:
 
     def follow(self, settings: QueueSettings) -> None:
         """Apply new settings of the queue."""
-        for name, worker in self.workers.items():
-            if worker.terms.order_with(settings.order) != worker.terms.order_with(self.settings.order):
-                self._interrupted[name] = (
-                    None  # so that it drops the messages that it has queued in the old order
-                )
         self.settings = settings
         self.outcomes.settings = settings
         self.records.follow(settings)
@@ -438,70 +428,67 @@ class LeaseTable:
     def _update_delivery_order(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
         self.is_in_order = self._chooser.order(self.settings) != "none"
-        self._waiting.sort(in_order=self.is_in_order)
         if self.workers:  # otherwise the placement stays, since the next worker is likely to want the same
             self._chooser.choose(self.settings)
 
-    def _interrupt_ordered_workers(self) -> None:
-        if self.is_in_order:
-            self._interrupted.update((name, None) for name, worker in self.workers.items() if worker.held)
-
     def take_interrupted(self) -> list[str]:
-        """Return, once, the workers whose streams the caller has to end.
-
-        Records were taken from them, or their order has changed. When they reconnect, they give back what
-        they have not begun, and so stop waiting for records that will not come.
+        """Return, once, the workers whose streams the caller has to end. When they reconnect, they give back
+        the successors that they have not begun.
         """
         workers = list(self._interrupted)
         self._interrupted.clear()
         return workers
 
-    @property
-    def is_free(self) -> bool:
-        """Whether another worker can take over the partition: no record is leased or about to be released."""
-        return self._is_free_for(None)
+    def _successors_at(self, worker: Worker, later: Sequence[int]) -> list[tuple[Held, Range]]:
+        """Return the parts of a worker's leases that have any of these successors, which are in order."""
+        order = self._chooser.current_order
+        return [
+            (held, Range(*part))
+            for held in worker.held.values()
+            if held.lease.order == order  # otherwise they may have begun
+            for start, end in held.left
+            for part in ranges_of(later[bisect_left(later, start) : bisect_left(later, end)])
+        ]
 
-    def _is_free_for(self, worker: Worker | None) -> bool:
-        """Whether nobody but this worker can hold a record, and none is on its way back."""
-        if self.doubtful or len(self.receipts):
-            return False
-        if self._has_unstored_redeliveries:
-            return False
-        return not any(other.held for other in self.workers.values() if other is not worker)
+    def _recall_successors(self, worker: Worker, settlement: Settlement) -> None:
+        """Take back what waits in a worker behind the records that it has just failed or released."""
+        answer = self.changes.withdraw_answer()
+        assert isinstance(answer, Settled), "it was just concluded"
+        again = OffsetSet(answer.dead).missing(*settlement.records)
+        later = {
+            each for part in again for offset in range(*part) for each in self.records.busy_behind(offset)
+        }
+        successors = self._successors_at(worker, sorted(later)) if later else []
+        for held, part in successors:
+            self._give_back(held, part, is_fresh=held.lease.is_fresh)
+            self._remove_lease_if_empty(worker, held)
+        self.changes.answer_when_stored(answer._replace(recalled=[part for _, part in successors]))
 
-    @property
-    def _has_unstored_redeliveries(self) -> bool:
-        return any(step.redeliveries for step in self.changes.unstored_steps())
+    def _interrupt_holders_behind(self, offsets: Iterable[int]) -> None:
+        """Interrupt the workers that still hold successors of these records, which have come back."""
+        later = sorted({each for offset in offsets for each in self.records.busy_behind(offset)})
+        for name, worker in self.workers.items() if later else ():
+            if self._successors_at(worker, later):
+                self._interrupted[name] = None
 
-    def has_waiting(self, until: float) -> bool:
-        """Whether a worker holds a record that cannot start by `until`, and so may keep it for hours."""
-        return any(
-            held.begins_at > until for worker in self.workers.values() for held in worker.held.values()
-        )
-
-    def is_held_up(self, name: str) -> bool:
-        """Whether a worker holds records that follow one which awaits redelivery."""
-        worker = self.workers.get(name)
-        first_waiting = self._waiting.first_offset()
-        if worker is None or first_waiting is None:
-            return False
-        return any(held.lease.records.end > first_waiting for held in worker.held.values())
-
-    def _ordered_capacity(self, name: str, worker: Worker, now: float) -> int:
-        """Return how many records a worker can get in ordered delivery. It becomes the owner if it may."""
-        if self.owner != name and not self._is_free_for(worker):
-            return 0
-        self.owner = name
-        if worker.terms.order_with(self.settings.order) != "none":
+    def _due_by(self, offset: int, now_ms: int) -> int:
+        """Return when a record is to come again at the latest: in an order, once it has expired (rule Q7)."""
+        if not (self.is_in_order and self.has_letters):
             return OFFSET_MAX
-        # This worker does not support ordering, but keeps the order if it gets one due record at a time.
-        if worker.held or self._has_unstored_redeliveries:
-            return 0
-        due_at = self._waiting.first_due_at()
-        is_due = due_at is None or due_at <= now
-        return 1 if is_due else 0
+        return min(self._expiry_of(offset, self.ttl_ms), now_ms + self.ttl_ms if self.ttl_ms else OFFSET_MAX)
 
     # --- leases -----------------------------------------------------------------------------------------
+
+    def first_due(self, worker: str, now: float) -> int | None:
+        """Return the record that `take_due` would lease to a worker."""
+        self.records.turn_to(self._follower(worker))
+        return self.records.first_due(now)
+
+    def _follower(self, worker: str) -> str | None:
+        """Return a worker's id if it may get successors, and otherwise None."""
+        state = self.workers.get(worker)
+        is_follower = self.is_in_order and state is not None and self._chooser.takes_successors(state.terms)
+        return worker if is_follower else None
 
     def take(self, worker: str, records_max: int, now: float, end: int | None = None) -> list[Lease]:
         """Lease up to this many records to a worker: first those that are due, then new ones up to `end`.
@@ -511,18 +498,19 @@ class LeaseTable:
         records_max = self._capacity(worker, records_max, now)
         if records_max <= 0:
             return []
-        leases = [self._lease(worker, picked, now) for picked in self.records.pick(records_max, now, end)]
+        picked = self.records.pick(records_max, now, end, self._follower(worker))
+        leases = [self._lease(worker, each, now) for each in picked]
         self.records.look_ahead(now)
         return leases
 
     def take_due(self, worker: str, records_max: int, now: float, end: int) -> Lease | None:
-        """Lease `records.first_due`, and the records directly behind it and before `end` that may share
+        """Lease `first_due`, and the records directly behind it and before `end` that may share
         its lease.
         """
         records_max = self._capacity(worker, records_max, now)
         if records_max <= 0:
             return None
-        picked = self.records.pick_due(records_max, now, end)
+        picked = self.records.pick_due(records_max, now, end, self._follower(worker))
         return None if picked is None else self._lease(worker, picked, now)
 
     def _capacity(self, worker: str, records_max: int, now: float) -> int:
@@ -532,27 +520,23 @@ class LeaseTable:
             return 0
         if self.settings.is_paused or self._chooser.is_pending:
             return 0
-        if worker in self._holders.unlisted:
+        if worker in self._holders.unlisted or worker in self._interrupted:
             return 0
         if state.redriven_only and not self.records.is_closed:
             return 0  # the group consumes all dead letters, not only redriven ones
-        if self.is_in_order:
-            return min(records_max, self._ordered_capacity(worker, state, now))
         return records_max
 
     def _lease(self, worker: str, picked: Picked, now: float) -> Lease:
-        records, entry, wait_s = picked
+        records, entry = picked
         state = self.workers[worker]
         terms = state.terms
         tried = AttemptHistory(entry.failures, entry.deaths, terms.retries_s, terms.may_dead_letter)
         is_last = self.outcomes.is_last(entry, tried, self._wall_ms(now))
-        order = terms.order_with(self.settings.order)
+        order = self._chooser.current_order
         slot = None if entry.limit is None else slot_name(entry.limit.key, entry.limit.rate)
         ticket = self.changes.new_ticket()
-        lease = Lease(
-            ticket, records, entry.failures, entry.deaths, wait_s, is_last, order, entry.is_fresh, slot
-        )
-        state.held[ticket] = Held(lease, OffsetSet([records]), now + wait_s)
+        lease = Lease(ticket, records, entry.failures, entry.deaths, is_last, order, entry.is_fresh, slot)
+        state.held[ticket] = Held(lease, OffsetSet([records]), now)
         return lease
 
     def _wall_ms(self, at: float) -> int:
@@ -561,10 +545,7 @@ class LeaseTable:
 
     def _attempt_of(self, held: Held, terms: Terms) -> AttemptHistory:
         """Return the history of a lease's records."""
-        delivered_ms = 0
-        # In an order, a record may have waited in its worker for the retries of others, which must not count.
-        if held.begins_at and not self.is_in_order:
-            delivered_ms = self._wall_ms(held.begins_at)
+        delivered_ms = self._wall_ms(held.leased_at) if held.leased_at else 0
         return AttemptHistory(
             held.lease.failures, held.lease.deaths, terms.retries_s, delivered_ms=delivered_ms
         )
@@ -575,11 +556,15 @@ class LeaseTable:
         """Accept a worker's outcome. `changes.pop_answers` yields the answer once the outcome is stored."""
         state = self.workers.get(worker)
         held = None if state is None else state.held.get(settlement.ticket)
-        if (
-            state is None or held is None
-        ):  # the lease has ended, so the outcome applies to no record (rule Q2)
+        if state is None or held is None:  # the lease has ended, so no record is affected (rule Q2)
             self.outcomes.conclude(settlement, [], AttemptHistory(0, 0), now_ms)
-            return
+        else:
+            self._settle_held(state, held, settlement, now_ms)
+        may_come_again = settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE)
+        if may_come_again and self.is_in_order and state is not None and state.terms.takes_recalls:
+            self._recall_successors(state, settlement)
+
+    def _settle_held(self, state: Worker, held: Held, settlement: Settlement, now_ms: int) -> None:
         parts = held.left.pop(settlement.records)
         self._remove_lease_if_empty(state, held)
         tried = self._attempt_of(held, state.terms)
@@ -591,8 +576,6 @@ class LeaseTable:
                 self.parked.refund(parts[0].start)
             if self.parked.count:  # the step that frees the slot claims it for the next record
                 self.changes.request_step()
-        if self.is_in_order and settlement.verdict is Verdict.ACK:
-            self.records.finish(parts)
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
     def take_back(self, ticket: int, records: Range) -> list[tuple[Range, AttemptHistory]]:
@@ -606,9 +589,10 @@ class LeaseTable:
                 return [(part, tried) for part in parts]
         return []
 
-    def _give_back(self, held: Held, records: Range) -> None:
+    def _give_back(self, held: Held, records: Range, *, is_fresh: bool = False) -> None:
         held.left.discard(*records)
-        self.outcomes.requeue_unstarted(records, AttemptHistory(held.lease.failures, held.lease.deaths))
+        tried = AttemptHistory(held.lease.failures, held.lease.deaths, is_fresh=is_fresh)
+        self.outcomes.requeue_unstarted(records, tried)
 
     def _remove_lease_if_empty(self, worker: Worker, held: Held) -> None:
         if not held.left.count:
@@ -636,11 +620,8 @@ class LeaseTable:
             self.records.end_doubt()
         if not self.doubtful and self._holders.awaited:
             self._holders.stop_waiting()
-        must_give_back = self.records.tick(
-            now, now_ms, partitions=partitions, has_owner=self.owner is not None
-        )
-        if must_give_back:
-            self._interrupt_ordered_workers()
+        if self.records.tick(now, now_ms, partitions=partitions):
+            self._interrupted.update((name, None) for name, worker in self.workers.items() if worker.held)
         self.parked.tick(now, may_claim=self._may_claim)
         if self.workers:  # cancellations and retention move `next_offset` too
             self.records.look_ahead(now)
@@ -663,15 +644,9 @@ class LeaseTable:
             if now < expires_at:
                 self._check_workers_at = min(self._check_workers_at, expires_at)
                 continue
-            started = self.possibly_started_offsets(worker, now_ms)
-            if started is None:
-                # Until the keys are read, the worker keeps its leases, so that nothing overtakes them
-                # (rule 70).
-                self._check_workers_at = min(self._check_workers_at, now + COLD_KEYS_SECONDS)
-                continue
+            started = self.possibly_started_offsets(worker)
             del self.workers[name]
             self._chooser.leave(name)
-            self.members_version += 1
             reason = "the lease ran out" if now >= silence_ends else "the worker was lost"
             self._free_dead_workers_records(worker, started, now_ms, reason)
         self._update_delivery_order()
@@ -689,16 +664,11 @@ class LeaseTable:
                 for untouched in started.missing(*part):
                     self._give_back(held, untouched)
 
-    def possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet | None:
-        """Return the records of a worker that do not wait behind its others (rule Q6). None: that depends on
-        keys which have yet to be read from the disk.
-        """
-        if not self.is_in_order:
-            return possibly_started(worker)
-        is_strict = "strict" in (self.settings.order, worker.terms.order)
-        return possibly_started_in_order(
-            worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
-        )
+    def possibly_started_offsets(self, worker: Worker) -> OffsetSet:
+        """Return the records of a worker that do not wait behind its others (rule Q6)."""
+        if self.is_in_order:
+            return possibly_started_in_order(worker, self.records.key_of)
+        return possibly_started(worker)
 
     def wake_at(self, now: float) -> float | None:
         """The next time at which `tick` or `take` has something to do without any other event.
@@ -741,17 +711,17 @@ class LeaseTable:
     @property
     def does_step_free_records(self) -> bool:
         """Whether certain records can be leased only once the next step is stored: those that come again, are
-        woken, or ask for a slot.
+        woken, ask for a slot, or follow settled records of their keys.
         """
         pending = self.changes.pending
-        if pending.redeliveries or pending.moves:
+        if pending.redeliveries or pending.moves or (pending.settled and self.records.awaits_outcomes):
             return True
         return pending.is_requested and self.parked.count > 0
 
     @property
     def may_step_hold_up_others(self) -> bool:
         """Whether other records, or dead letters, may soon have to wait for the next step."""
-        if self.is_in_order or self.records.is_full:
+        if self.records.is_full:
             return True
         pending = self.changes.pending
         return pending.leased_to > 0 or pending.letter_producer is not None
@@ -788,9 +758,9 @@ class LeaseTable:
         free = self.records.woken_by(step)
         self.records.finish(step.settled)
         for offset, entry in step.redeliveries.items():
-            if offset not in self.progress.redeliveries:  # retention has removed the message meanwhile
-                self._interrupt_ordered_workers()
-            elif entry.is_dead:
+            if offset not in self.progress.redeliveries:
+                continue  # retention has removed the message meanwhile
+            if entry.is_dead:
                 self.letters.add(offset, entry)
                 self.records.finish([Range(offset, offset + 1)])
             elif entry.is_out or entry.is_cancelled:
@@ -801,6 +771,8 @@ class LeaseTable:
             else:
                 free.append(offset)
         if free:
+            if self.is_in_order:
+                self._interrupt_holders_behind(free)
             self.records.place(free, now, now_ms)
         self.records.advance_next_offset(self.progress.head)
         self._settle_before(self.log_start)

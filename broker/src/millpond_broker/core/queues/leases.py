@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.progress import Limit
-from millpond_broker.core.queues.settings import ORDERS
 
 RETRIES_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
 """The default waits before retries, half a day in all. After the last the record is a dead letter."""
@@ -45,12 +44,10 @@ class Lease(NamedTuple):
     """How many earlier attempts have failed."""
     deaths: int = 0
     """How many of those failures were deaths of workers (rule Q6)."""
-    wait_s: float = 0.0
-    """How long the worker must wait before it starts; only in ordered delivery (rule Q7)."""
     is_last: bool = False
     """Whether a failure of this attempt is final."""
     order: str = "none"
-    """The order that the worker is to keep."""
+    """The order of the queue, which a worker keeps among the records that it has."""
     is_fresh: bool = False
     """Whether it is certain that no handler has begun these records under an earlier lease (rule Q15)."""
     slot: int | None = None
@@ -87,6 +84,8 @@ class Settled(NamedTuple):
     """Records that were settled already, perhaps by an earlier copy of this settlement."""
     dead: Sequence[Range] = ()
     """Records that are dead letters now, and are not redelivered."""
+    recalled: Sequence[Range] = ()
+    """Successors that the worker no longer holds, because an earlier record of their key comes again."""
 
 
 class Changed(NamedTuple):
@@ -130,8 +129,8 @@ class Held:
     lease: Lease
     left: OffsetSet
     """The records of the lease that have no outcome yet."""
-    begins_at: float = 0.0
-    """The earliest time at which the worker may start the records; 0 for a lease of an earlier leader."""
+    leased_at: float = 0.0
+    """When the lease was granted; 0 for a lease of an earlier leader."""
 
 
 class Terms(NamedTuple):
@@ -144,31 +143,21 @@ class Terms(NamedTuple):
     client_id: str = ""
     address: str = ""
     order: str = "none"
-    """One of `ORDERS`, as in a queue's settings. An ordered worker gets a partition alone (rule Q7)."""
+    """One of `ORDERS`, as in a queue's settings. The strictest one applies to all workers (rule Q7)."""
     rate: float = 0.0
     """Messages a second for the whole group; 0: as the queue's settings say."""
     follows_order: bool = False
-    """Whether the worker keeps the order that its leases specify. Older workers keep only their own `order`.
-    """
+    """Whether the worker keeps the order that its leases specify, and so may get successors."""
+    takes_recalls: bool = False
+    """Whether the worker understands `Settled.recalled`."""
     is_keyless_free: bool = False
     """Whether records without a key may run without waiting for each other."""
     may_dead_letter: bool = True
     """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
     fair: str = ""
-    """What takes turns, as in a queue's settings. It applies if the queue has neither `fair` nor an order."""
+    """What takes turns, as in a queue's settings. It applies if the queue has no `fair`."""
     process: str = ""
     """The host and process id, if the workers of that process are shown to users as one worker."""
-
-    def order_with(self, of_queue: str) -> str:
-        """Return the ordering that applies to this worker in a queue whose `order` setting is `of_queue`."""
-        if of_queue == "none" or not self.follows_order:
-            return self.order
-        return max(self.order, of_queue, key=ORDERS.index)
-
-    @property
-    def is_in_order(self) -> bool:
-        """Whether the worker asks for ordered delivery."""
-        return self.order != "none"
 
 
 @dataclass(slots=True, eq=False)

@@ -12,17 +12,19 @@ from typing import Final
 
 from millpond.wire.clocks import is_ahead
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, Settled, Settlement, Verdict
-from millpond_broker.core.queues.order import SUSPECT_DEATHS
-from millpond_broker.core.queues.pending_changes import Cause, Death
-from millpond_broker.core.queues.placement.basic import Places
+from millpond_broker.core.queues.pending_changes import Cause, Death, PendingChanges
 from millpond_broker.core.queues.progress import Limit, Redelivery, stored_due_ms
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
+from millpond_broker.core.queues.started import SUSPECT_DEATHS
 
 REPEATED_MAX: Final = 1000
 """How many records of each range are checked for whether their outcome is a repetition."""
 WITHOUT_RIGHT_SECONDS: Final = 60.0
 """The redelivery delay of a record that would be a dead letter, if its worker has no right to make any."""
+EXPIRY_MARGIN_MS: Final = 500
+"""A record comes again this long after it has expired, so that a worker whose clock is behind agrees."""
 _DONE: Final = (Verdict.ACK, Verdict.EXPIRE)
 """The verdicts after which a worker does not expect the records to come again."""
 
@@ -30,12 +32,22 @@ _DONE: Final = (Verdict.ACK, Verdict.EXPIRE)
 class Outcomes:
     """Decides what happens to records after their lease has ended."""
 
-    def __init__(self, places: Places, jitter: Callable[[], float], *, has_letters: bool) -> None:
-        """`jitter`: returns a random number from 0 to 1. `has_letters`: False in a dead-letter topic."""
+    def __init__(
+        self,
+        changes: PendingChanges,
+        records: AvailableRecords,
+        jitter: Callable[[], float],
+        due_by: Callable[[int, int], int],
+        *,
+        has_letters: bool,
+    ) -> None:
+        """`jitter`: returns a random number from 0 to 1. `due_by`: given an offset and the time, returns when
+        that record is to come again at the latest. `has_letters`: False in a dead-letter topic.
+        """
         self.settings: QueueSettings = DEFAULTS
-        self._changes = places.changes
-        self._waiting = places.waiting
-        self._waking = places.waking
+        self._changes = changes
+        self._records = records
+        self._due_by = due_by
         self._jitter = jitter
         self._has_letters = has_letters
         self._done = 0
@@ -85,7 +97,7 @@ class Outcomes:
         dead = []
         for start, end in list(gone):
             for offset in range(start, min(end, start + REPEATED_MAX)):
-                if offset in self._changes.progress.deferred or offset in self._waking:
+                if offset in self._changes.progress.deferred or self._records.is_waking(offset):
                     gone.discard(offset, offset + 1)
                     continue
                 entry = self._changes.latest_redelivery(offset)
@@ -101,8 +113,8 @@ class Outcomes:
         return dead
 
     def _awaits_lease(self, offset: int) -> bool:
-        """Whether a record is in `waiting`, or will be placed once its `Redelivery` is stored."""
-        if offset in self._waiting:
+        """Whether a record is placed, or will be placed once its `Redelivery` is stored."""
+        if self._records.awaits_lease(offset):
             return True
         return any(offset in step.redeliveries for step in self._changes.unstored_steps())
 
@@ -200,10 +212,17 @@ class Outcomes:
             wait_s = delay_s
             if wait_s is None:  # with jitter, so that records that fail together do not return together
                 wait_s = min(longest_s, listed_s * (0.9 + 0.2 * self._jitter()))
-            due_ms = stored_due_ms(now_ms + round(1000 * wait_s), now_ms)
+            due_ms = self._due_ms(offset, wait_s, now_ms)
             entry = Redelivery(ticket, due_ms, failures, deaths, reason, first_ms=first_ms)
             self._changes.set_redelivery(Range(offset, offset + 1), entry)
         return False
+
+    def _due_ms(self, offset: int, wait_s: float, now_ms: int) -> int:
+        """Return the `Redelivery.due_ms` of a record that is to wait this long."""
+        due_ms = now_ms + round(1000 * wait_s)
+        if wait_s > EXPIRY_MARGIN_MS / 1000:
+            due_ms = min(due_ms, max(now_ms, self._due_by(offset, now_ms)) + EXPIRY_MARGIN_MS)
+        return stored_due_ms(due_ms, now_ms)
 
     def _time_limit(self, offset: int, tried: AttemptHistory, now_ms: int) -> tuple[int, float]:
         """Return a failed record's `Redelivery.first_ms`, and the seconds that `give_up_after` leaves it."""
@@ -267,8 +286,8 @@ class Outcomes:
 
     def release(self, records: Range, tried: AttemptHistory, now_ms: int, delay_s: float = 0.0) -> None:
         """Let records come again after a delay and behind those that are due, without counting a failure."""
-        entry = self._released(records, tried, now_ms + round(1000 * delay_s))
-        self._changes.set_redelivery(records, entry._replace(due_ms=stored_due_ms(entry.due_ms, now_ms)))
+        due_ms = self._due_ms(records.start, delay_s, now_ms)
+        self._changes.set_redelivery(records, self._released(records, tried, due_ms))
 
     def _released(self, records: Range, tried: AttemptHistory, due_ms: int) -> Redelivery:
         """Return the `Redelivery` of records that come again without a further failure."""
@@ -278,8 +297,7 @@ class Outcomes:
         if records.end - records.start == 1:  # a record that has failed before is leased alone
             before = self._changes.latest_redelivery(records.start)
             if before is not None and not before.is_out:
-                # Ordered delivery leases a record before it is due, so the record keeps the rest of its wait.
-                entry = entry._replace(due_ms=max(due_ms, before.due_ms), reason=before.reason)
+                entry = entry._replace(reason=before.reason)
         return entry
 
 

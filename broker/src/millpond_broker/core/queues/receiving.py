@@ -31,7 +31,7 @@ def receive(
     """
     changes = table.changes
     leases = []
-    for records, before, _ in table.records.pick(records_max, now, end):
+    for records, before in table.records.pick(records_max, now, end):
         tried = AttemptHistory(before.failures, before.deaths, may_dead_letter=may_dead_letter)
         is_last = table.outcomes.is_last(before, tried, now_ms)
         ticket = changes.new_ticket()

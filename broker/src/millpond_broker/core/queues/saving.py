@@ -10,13 +10,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.order import possibly_started
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress
 
 REASON: Final = "the worker was lost"
 
 
-def failures_if_workers_die(table: LeaseTable, now_ms: int) -> dict[int, int]:
+def failures_if_workers_die(table: LeaseTable) -> dict[int, int]:
     """Return, by offset, the counts of failures that would follow if all workers died now. Those that are
     not stored yet are among them, since a worker may have died just before.
     """
@@ -26,9 +25,7 @@ def failures_if_workers_die(table: LeaseTable, now_ms: int) -> dict[int, int]:
             if entry.deaths:
                 failures.setdefault(offset, entry.failures)
     for worker in table.workers.values():
-        started = table.possibly_started_offsets(worker, now_ms)
-        if started is None:  # a backup holds commits, and cannot wait for keys from the disk
-            started = possibly_started(worker)
+        started = table.possibly_started_offsets(worker)
         for held in worker.held.values():
             for part in held.left:
                 for begun in started.within(*part):

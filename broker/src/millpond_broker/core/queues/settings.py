@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.fair import is_fair_option
-from millpond.wire.feature_levels import ABANDONED_LEVEL
+from millpond.wire.fair import check_fair_order, is_fair_option
+from millpond.wire.feature_levels import ABANDONED_LEVEL, FAIR_ORDER_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond_broker.core.metadata.stored_levels import QUEUE_RULES_LEVEL
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
@@ -162,7 +162,9 @@ def changed(
     settings = replace(base, **values)
     if settings.fair and settings.order != "none":
         key = "fair" if "fair" in named else "order"
-        raise InvalidConfig(key=key, reason="a queue cannot have both an order and fair turns")
+        if level < FAIR_ORDER_LEVEL:
+            raise InvalidConfig(key=key, reason="a queue cannot have both an order and fair turns")
+        check_fair_order(key, settings.fair, settings.order)
     return settings
 
 

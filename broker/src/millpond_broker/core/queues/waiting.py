@@ -1,6 +1,6 @@
 """The queue of open records that await a lease.
 
-It has the records that come again, and in an ordered queue also new ones. The placements and `slots` add
+It has the records that come again. The placements and `slots` add
 them, and `available_records` takes them.
 """
 
@@ -17,16 +17,11 @@ _Entry = tuple[float, int, float]
 
 
 class Waiting:
-    """Records ordered by due time, or by offset in ordered delivery (rule Q7). Times are monotonic."""
+    """Records ordered by due time. Times are monotonic."""
 
     def __init__(self) -> None:
-        self.is_in_order = False
         self.next_at = math.inf
-        """From when the first record can be leased. In ordered delivery that is at once, even if the record
-        is not due: its lease tells the worker how long to wait.
-        """
-        self.taken = 0
-        """How many records were popped so far."""
+        """From when the first record can be leased."""
         self._entries: dict[int, _Entry] = {}
         """The entry of each record, by offset."""
         self._heap: list[_Entry] = []
@@ -42,24 +37,14 @@ class Waiting:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def sort(self, *, in_order: bool) -> None:
-        """Order the records by offset (ordered queues) or by due time."""
-        if in_order is not self.is_in_order:
-            self.is_in_order = in_order
-            self._sort_again()
-
     def hold_from(self, end: int) -> None:
         """Let no record from this offset on be leased, until the next call."""
         before = self._held_from
         self._held_from = end
-        if self.is_in_order:
-            self._update_next_at()
-        elif before != end and min(before, end) <= self._greatest:  # the sort key of a record may change
+        if before != end and min(before, end) <= self._greatest:  # the sort key of a record may change
             self._sort_again()
 
     def _entry(self, offset: int, due_at: float) -> _Entry:
-        if self.is_in_order:
-            return 0.0, offset, due_at  # the sort keys are equal, so the offsets decide
         if offset >= self._held_from:
             return math.inf, offset, due_at  # behind all records that can be leased
         return due_at, offset, due_at
@@ -79,7 +64,7 @@ class Waiting:
             elif offset >= self._held_from:
                 break
             else:
-                self.next_at = -math.inf if self.is_in_order else due_at
+                self.next_at = due_at
                 return
         self.next_at = math.inf
 
@@ -104,13 +89,11 @@ class Waiting:
         _, _, due_at = self._heap[0]
         return due_at
 
-    def pop(self) -> float:
-        """Remove the first record, and return its due time."""
-        _, offset, due_at = heapq.heappop(self._heap)
+    def pop(self) -> None:
+        """Remove the first record."""
+        _, offset, _ = heapq.heappop(self._heap)
         del self._entries[offset]
-        self.taken += 1
         self._update_next_at()
-        return due_at
 
     def pop_if_next(self, offset: int, now: float) -> bool:
         """Remove a record if it is the first one, and can be leased now. Return whether it was removed."""

@@ -1,7 +1,7 @@
 """Decides which messages of a partition may start, if those with the same key must run one at a time.
 
 A message may start once all earlier ones with the same key are settled. Different keys do not wait for each
-other. A failed message blocks its key until it is redelivered and settled, or becomes a dead letter.
+other. A failed message blocks its key until the broker answers, and recalls its successors unless it is dead.
 
 This is the worker's part of rule Q7. `tier.py` keeps a `KeyOrder` for each ordered partition, and
 `prefetcher.py` tells it of outcomes.
@@ -125,6 +125,13 @@ class KeyOrder(Generic[T]):
             return None
         _, message = self._queues[self._keys[offset]].unstarted.pop(offset, (0.0, None))
         return message
+
+    def remove_all(self) -> list[T]:
+        """Remove and return the messages that have not started. They block their keys, as in `remove`."""
+        removed = [message for queue in self._queues.values() for _, message in queue.unstarted.values()]
+        for queue in self._queues.values():
+            queue.unstarted.clear()
+        return removed
 
     def reset(self) -> list[T]:
         """Remove and return the messages that have not started. The broker will deliver them again."""

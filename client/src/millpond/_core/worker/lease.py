@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Limit, Message, Verdict
-from millpond.wire.errors import InvalidRequest, LeaseLost
+from millpond.wire.errors import LeaseLost
 from millpond.wire.ranges import OffsetSet, Range
 
 if TYPE_CHECKING:
@@ -171,11 +171,7 @@ class Lease:
         return self.partition.is_redriven
 
     def slot_key(self) -> int | None:
-        """The key for which the lease came with a slot. Raises InvalidRequest if it can have none."""
-        if self.partition.order is not None:
-            raise InvalidRequest(
-                reason="a queue with an order has no slots: parked messages would be overtaken"
-            )
+        """The key for which the lease came with a slot."""
         return self.slot
 
     def may_have_run(self) -> bool:

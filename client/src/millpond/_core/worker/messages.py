@@ -246,7 +246,7 @@ class Message(Record[K, V], Generic[K, V]):
             was released; the handler must then return.
 
         Raises:
-            InvalidRequest: The queue is ordered, or the message already has a slot for another key.
+            InvalidRequest: The message already has a slot for another key.
         """
         return self._take(_limit_of(limit, key))
 
@@ -272,8 +272,7 @@ class Message(Record[K, V], Generic[K, V]):
             True if the message may start. False if it was released; the handler must then return.
 
         Raises:
-            InvalidRequest: The queue is ordered, or the message already has a slot or token for another key
-                or rate.
+            InvalidRequest: The message already has a slot or token for another key or rate.
         """
         if not (is_number(rate) and RATE_MIN <= rate <= RATE_MAX):
             raise ValueError(f"rate must be a number from {RATE_MIN} to {RATE_MAX}, not {rate!r}")

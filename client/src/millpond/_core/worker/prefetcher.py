@@ -21,7 +21,7 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ready import Now, lease_of
-from millpond._core.worker.tier import HUNGRY_SECONDS, REFILL, Leased, Request, Stream, Tier
+from millpond._core.worker.tier import DONE, HUNGRY_SECONDS, REFILL, Leased, Request, Stream, Tier
 from millpond.wire.ranges import ranges_of
 from millpond.wire.turns import STARVATION_SECONDS
 
@@ -46,8 +46,8 @@ them all.
 READY_BYTES_MAX: Final = 8 << 20
 """Once the ready messages of all tiers take this many bytes, only tiers without any ask for more.
 
-Messages that wait behind their key do not count, because the messages of other keys, and the retry that they
-wait for, must still arrive. Brokers bound those (rule Q18).
+Messages that wait behind their key do not count, because the messages of other keys must still arrive.
+Brokers bound those (rule Q18).
 """
 CREDIT_BYTES: Final = 12 << 20
 """The credit in bytes of all streams together, in equal parts. One stream gets at most READY_BYTES_MAX."""
@@ -240,13 +240,12 @@ class Prefetcher:
         """Release messages that have waited too long for a handler. Keep those that handlers will start soon
         at their current pace, since other workers would get them no earlier.
 
-        With an order, no message is released for being late. `all_of_them`: release every message that has
-        not started.
+        `all_of_them`: release every message that has not started.
         """
         self._update_pace(now)
         starting_soon = self._pace * SOON_SECONDS
         for tier in self.tiers:
-            is_late = not tier.is_ordered and now - tier.waits_since(now) >= AHEAD_SECONDS
+            is_late = now - tier.waits_since(now) >= AHEAD_SECONDS
             has_surplus = is_late and tier.ready.count > starting_soon
             if not (all_of_them or has_surplus):
                 continue
@@ -275,7 +274,7 @@ class Prefetcher:
         for partition in tier.partitions.values():
             if partition.order is None:
                 continue
-            for message in partition.order.reset():
+            for message in partition.order.remove_all():
                 self._taken_outside_ready += 1
                 message.put_back()
 
@@ -320,8 +319,8 @@ class Prefetcher:
             lease.partition.outcomes += [
                 Outcome(lease, start, end, verdict, *details) for start, end in ranges_of(equal_offsets)
             ]
-            # A message that will be redelivered goes on blocking its key; see `Tier.answered`.
-            if lease.partition.order is not None and verdict not in (Verdict.NACK, Verdict.RELEASE):
+            # A message that may be redelivered goes on blocking its key; see `Tier.answered`.
+            if lease.partition.order is not None and verdict in DONE:
                 for offset in equal_offsets:
                     lease.partition.order.settled(offset)
         if self.is_ordered:

@@ -89,6 +89,9 @@ stood still.
 SUSPECT_DEATHS: Final = 2
 """A message is handled alone after this many workers have died with it (rule Q6)."""
 
+DONE: Final = (Verdict.ACK, Verdict.EXPIRE)
+"""The verdicts after which a message is not redelivered."""
+
 ORDERS: Final = ("none", "key", "strict")
 
 RAW: Final = Reading(deliver_bad=True)
@@ -209,12 +212,14 @@ class Leased(NamedTuple):
 
 class Settled(NamedTuple):
     """A broker's confirmation that an outcome is durable, except for the ranges in `lost`, whose lease had
-    ended. The ranges in `dead` are dead letters now.
+    ended. The ranges in `dead` are dead letters now. Those in `recalled` are later messages of the same keys,
+    which the worker no longer holds.
     """
 
     number: int
     lost: Sequence[tuple[int, int]] = ()
     dead: Sequence[tuple[int, int]] = ()
+    recalled: Sequence[tuple[int, int]] = ()
 
 
 @dataclass(slots=True, eq=False)
@@ -669,13 +674,13 @@ class Tier:
                 self.suspects.append(message)
             else:
                 self.ready.append(message)
+        self._record_arrival_time(now)
 
     def _record_arrival_time(self, now: float) -> None:
         """Record the arrival time of the messages that have just become ready."""
         arrived_before = self._arrived
         self._arrived = self.taken + self.ready.count
-        # With an order, no message is released for being late, so the time is of no use.
-        if self._arrived > arrived_before and not self.is_ordered:
+        if self._arrived > arrived_before:
             self._arrivals.append((now, self._arrived))
 
     def waits_since(self, now: float) -> float:
@@ -721,16 +726,19 @@ class Tier:
         lease.answered(outcome.start, outcome.end, settled.lost)
         if not lease.left:
             partition.leases.pop(lease.ticket, None)
-        # A failed or released message has blocked its key so far. If it is lost or dead, it will not come
-        # back, and its successors may start. Otherwise they wait for its redelivery.
-        if partition.order is not None and outcome.verdict in (Verdict.NACK, Verdict.RELEASE):
+        # A failed or released message has blocked its key so far. If it is dead, its successors may start.
+        # Otherwise the broker has recalled them.
+        if partition.order is not None and outcome.verdict not in DONE:
+            for offset in (offset for start, end in settled.recalled for offset in range(start, end)):
+                if (successor := partition.order.remove(offset)) is not None:
+                    partition.order.settled(offset)
+                    self._abandon_message(successor)
             for start, end in (*settled.lost, *settled.dead):
                 for offset in range(start, end):
                     partition.order.settled(offset)
             for offset in range(outcome.start, outcome.end):
                 partition.order.failed(offset)
             self.begin(partition, now)
-            self._record_arrival_time(now)
 
     def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> Message[Any, Any] | None:
         """Mark a message as cancelled. If the program has not taken it yet, remove it and return it."""

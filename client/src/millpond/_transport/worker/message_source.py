@@ -122,12 +122,12 @@ class MessageSource:
 
     # --- messages -------------------------------------------------------------------------------------
 
+    is_shared = True
+
     @property
-    def is_shared(self) -> bool:
-        """Whether another worker can start a released message. With an order, a partition has only one
-        worker.
-        """
-        return not self._prefetcher.is_ordered
+    def is_ordered(self) -> bool:
+        """Whether some of the messages have an order."""
+        return self._prefetcher.is_ordered
 
     @property
     def has_ready(self) -> bool:

@@ -146,6 +146,7 @@ class WorkerStreams:
             order=_ORDERS[options.order],
             rate=options.rate or 0.0,
             follows_order=True,
+            takes_recalls=True,
             keyless_free=not options.keyless_order,
             fair=options.fair,
             process="{}-{}".format(*this_process.host_and_pid()),
@@ -323,8 +324,8 @@ class WorkerStreams:
             _log.warning("a worker of group %r gets no messages: %s; trying again", self._group, reason)
 
     def _why_unfair(self) -> str:
-        if self._worker.fair and self._prefetcher.is_ordered:
-            return "there are no fair turns, because the queue has an order"
+        if self._worker.fair not in ("", "key") and self._prefetcher.is_ordered:
+            return "there are no fair turns by a header, because the queue has an order"
         return ""
 
     # --- streams --------------------------------------------------------------------------------------
@@ -441,7 +442,8 @@ class WorkerStreams:
                 lost = _decode_ranges(settled.lost)
                 _log_lost_outcome(stream, settled.number, lost)
             dead = _decode_ranges(settled.dead) if settled.dead else ()
-            tier.answered(stream, Settled(settled.number, lost, dead), now.s)
+            recalled = _decode_ranges(settled.recalled) if settled.recalled else ()
+            tier.answered(stream, Settled(settled.number, lost, dead, recalled), now.s)
 
         ready_before = prefetcher.ready
         for lease in response.leased:

@@ -21,7 +21,7 @@ class Queue:
 
     def __init__(self, keys, size_bytes=0, **terms):
         self.keys, self.size_bytes = [key.encode() for key in keys], size_bytes
-        self.terms = Terms(retries_s=[1.0] * 99, follows_order=True)._replace(**terms)
+        self.terms = Terms(retries_s=[1.0] * 99, follows_order=True, takes_recalls=True)._replace(**terms)
         self.now, self.machine, self.begun, self.done = 100.0, QueueMachine(), [], []
         self.take_over()
 
@@ -75,10 +75,18 @@ class Queue:
             self.step += 1
             reply = self.ask(StoreProgress(KEY, self.load, self.step, step))
             self.table.stored(self.now, self.now_ms, *(reply or ()))
-        if not self.table.changes.has_changes:  # as in the SDK, only successors wait for a failed message
-            self.failed = {
-                at for at in self.failed if any(self.line(it) == self.line(at) for it in self.held)
-            }
+        for answer in self.table.changes.pop_answers():
+            for part in getattr(answer, "recalled", ()):
+                for offset in range(*part):
+                    self.held.pop(offset, None)
+            if isinstance(answer.caller, int) and (
+                self.terms.takes_recalls or not self._has_behind(answer.caller)
+            ):
+                self.failed.discard(answer.caller)
+
+    def _has_behind(self, offset):
+        """A worker that takes no recalls lets these wait for the failed message."""
+        return any(self.line(it) == self.line(offset) for it in self.held)
 
     def line(self, offset):
         if self.terms.is_keyless_free and self.keys[offset] is None:
@@ -89,17 +97,17 @@ class Queue:
         for lease in self.table.take("w", credit, self.now):
             for offset in range(*lease.records):
                 assert offset not in self.held
-                self.held[offset] = lease, self.now + lease.wait_s
+                self.held[offset] = lease
                 self.failed.discard(offset)
         busy = set()
         for offset in sorted({*self.held, *self.failed}):
-            lease, begin_at = self.held.get(offset, (None, float("inf")))
-            if self.line(offset) not in busy and begin_at <= self.now and (outcome := handle(offset, lease)):
+            lease = self.held.get(offset)
+            if self.line(offset) not in busy and lease and (outcome := handle(offset, lease)):
                 del self.held[offset]
                 self.begun.append(offset)
                 (self.done.append if outcome is ACK else self.failed.add)(offset)
                 self.table.settle(
-                    "w", Settlement(None, lease.ticket, Range(offset, offset + 1), **outcome), self.now_ms
+                    "w", Settlement(offset, lease.ticket, Range(offset, offset + 1), **outcome), self.now_ms
                 )
             busy.add(self.line(offset))
 

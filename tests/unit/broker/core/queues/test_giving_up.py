@@ -7,7 +7,6 @@ import zlib
 
 import pytest
 
-from millpond.wire.ranges import Range
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.deferred.store import DeferredMessages
 from millpond_broker.core.queues.leases import Settlement, Verdict
@@ -91,16 +90,3 @@ def test_the_time_outlasts_a_new_leader_and_being_deferred(first_ms):
     progress.deferred = loaded
     progress.move(Move(0, 1, ticket=7))
     assert progress.redeliveries[0] == entry
-
-
-def test_in_an_order_the_wait_behind_another_message_does_not_count():
-    queue = Queue(2)
-    queue.now = 5.0
-    queue.table.follow(QueueSettings(order="strict", give_up_after_ms=60_000))
-    queue.connect(order="strict")
-    (lease,) = queue.take(messages=2)
-    queue.now = 70.0
-    queue.table.renew("a", queue.now)
-    queue.settle(lease._replace(records=Range(0, 1)))
-    (answer,) = queue.settle(lease._replace(records=Range(1, 2)), Verdict.NACK)
-    assert (answer.dead, queue.progress.redeliveries[1].first_ms) == ((), MS + 70_000)

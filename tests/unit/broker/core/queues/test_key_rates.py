@@ -68,8 +68,10 @@ def test_keys_that_wait_for_an_hour_are_deferred_cost_no_step_and_outlast_a_fail
     assert sorted(queue.done[60:]) == [*range(61, 121)]
     queue.terms = queue.terms._replace(order="key")
     queue.connect()
-    queue.run(credit=0, steps=50)
-    assert queue.counts()[2] == len(queue.listed(State.WAITING)) == 60
+    queue.run(credit=0)
+    assert queue.counts()[2] == len(queue.listed(State.WAITING)) == 119, (
+        "all wait behind the first of their key"
+    )
 
 
 @pytest.mark.parametrize("obstacle", ["busy", "given back", "fail-over"])

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues import available_records
 from millpond_broker.core.queues import pending_changes as changes
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, SILENCE_SECONDS_MIN
-from millpond_broker.core.queues.leases import Settlement, Verdict
-from millpond_broker.core.queues.order import preferred
+from millpond_broker.core.queues.leases import Settled, Settlement, Verdict
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.rate import Bucket
@@ -97,7 +96,7 @@ def test_an_outcome_that_comes_twice_is_told_from_one_that_comes_too_late():
     queue = Queue()
     queue.connect()
     (lease,) = queue.take()
-    assert queue.settle(lease) == [(None, (), (), ())]
+    assert queue.settle(lease) == [Settled(None)]
     assert queue.settle(lease) == [(None, (), (Range(0, 1),), ())]
 
 
@@ -284,66 +283,6 @@ def test_a_new_group_begins_where_its_first_worker_says():
     assert queue.progress.head == 10
 
 
-# --- order (rule Q7) -----------------------------------------------------------------------------------
-
-
-def test_in_order_one_worker_has_the_partition_and_gets_failed_messages_first_with_their_time():
-    """Rule Q7."""
-    queue = Queue(messages=10)
-    queue.connect("a", order="key", retries_s=(60.0,))
-    queue.connect("b", order="key")
-    (lease,) = queue.take("a", 4)
-    assert queue.take("b", 4) == []
-    queue.settle(lease._replace(records=Range(1, 2)), Verdict.NACK)
-    again, fresh = queue.take("a", 2)
-    assert (again.records, round(again.wait_s), fresh.records, fresh.wait_s) == ((1, 2), 60, (4, 5), 0.0)
-    for held in (lease._replace(records=Range(0, 1)), lease._replace(records=Range(2, 4)), again):
-        queue.settle(held)
-    assert queue.take("b", 4) == [], "the first one still has a message"
-    queue.settle(fresh, Verdict.RELEASE)
-    assert [each.records for each in queue.take("b", 4)] == [(4, 5), (5, 8)]
-
-
-def test_workers_whose_messages_wait_for_one_that_is_gone_have_to_connect_again():
-    """Rule Q7: whether retention has removed it, or an administrator."""
-    for is_trimmed in (True, False):
-        queue = Queue(messages=10)
-        queue.connect("a", order="key", retries_s=(60.0,))
-        (lease,) = queue.take("a", 4)
-        queue.settle(lease._replace(records=Range(0, 1)), Verdict.NACK)
-        assert not queue.table._interrupted
-        if is_trimmed:
-            queue.table.advance(1, 10)
-        else:
-            queue.table.drop(OffsetSet([Range(0, 1)]))
-        assert list(queue.table._interrupted) == ["a"]
-
-
-def test_a_worker_that_knows_no_order_gets_one_message_at_a_time():
-    """Rule Q7."""
-    queue = Queue(messages=10)
-    queue.table.follow(QueueSettings(order="key"))
-    queue.connect(retries_s=(60.0,))
-    (first,) = queue.take(messages=5)
-    assert (first.records, queue.take()) == ((0, 1), [])
-    queue.settle(first, Verdict.NACK)
-    assert queue.take() == [], "those behind it wait"
-    queue.now = 70.0
-    assert queue.take(messages=5)[0].records == (0, 1)
-
-
-def test_partitions_are_spread_over_the_workers():
-    """Rule Q7."""
-    workers = ["a", "b", "c"]
-    before = [preferred(workers, number, 60) for number in range(60)]
-    assert [before.count(worker) for worker in workers] == [20, 20, 20]
-    after = [preferred([*workers, "d"], number, 60) for number in range(60)]
-    assert [after.count(worker) for worker in (*workers, "d")] == [15, 15, 15, 15]
-    assert sum(new != old for old, new in zip(before, after, strict=True)) < 30, "most stay where they are"
-    many = [f"{number}" for number in range(100)]
-    assert len({preferred(many, number, 1000) for number in range(1000)}) > 90
-
-
 # --- settings ------------------------------------------------------------------------------------------
 
 
@@ -381,24 +320,6 @@ def test_a_rate_is_kept_with_a_short_burst():
     assert bucket.room(50.0, 1000.0) == 5
 
 
-def test_in_order_a_death_counts_for_the_first_message_of_each_key_that_can_have_begun():
-    """Rules Q6 and Q7. The killer is found out, and those that wait behind another key are not charged."""
-    queue = Queue(messages=6)
-    queue.table.key_of = lambda offset: "a" if offset < 4 else "b"
-    queue.connect("a", order="key", concurrency=2, retries_s=(60.0,) * 9)
-    (lease,) = queue.take("a", 6)
-    queue.settle(lease._replace(records=Range(0, 1)), Verdict.NACK, reason="slow")
-    assert queue.take("a", 1)[0].wait_s > 0
-    queue.table.disconnect("a", queue.now)
-    queue.now = AWAY_SECONDS
-    queue.store()
-    queue.connect("b", order="key")
-    taken = queue.take("b", 6)
-    assert [each.failures for each in taken] == [1, 0, 0, 0, 1, 0]
-    assert [each.deaths for each in taken] == [0, 0, 0, 0, 1, 0]
-    assert taken[0].wait_s > 50, "it still waits for its time"
-
-
 def test_order_ends_with_the_last_worker_that_wants_it():
     """Rule Q7."""
     queue = Queue(messages=9)
@@ -416,7 +337,7 @@ def test_a_failure_that_is_told_twice_is_not_lost():
     queue.connect(retries_s=(60.0,))
     (lease,) = queue.take()
     queue.settle(lease, Verdict.NACK)
-    assert queue.settle(lease, Verdict.NACK) == [(None, (), (), ())]
+    assert queue.settle(lease, Verdict.NACK) == [Settled(None)]
     assert queue.settle(lease) == [(None, (Range(0, 1),), (), ())]
 
 

@@ -99,7 +99,6 @@ def test_retries_that_come_due_together_share_the_workers_with_new_messages(term
 @pytest.mark.parametrize(("outcome", "waiting"), [(None, 0), (fail(), 200)])
 def test_the_backlog_of_a_blocked_key_stays_in_the_broker(outcome, waiting):
     queue = Queue(["big"] * 200 + [*"abc"] * 10, order="key")
-    queue.table.key_of = queue.keys.__getitem__
     queue.run(lambda offset, _: outcome if offset < 200 else ACK, steps=100)
     assert (len(queue.done), len(queue.held) <= 4) == (30, True)
     assert queue.counts()[2] == len(queue.listed(State.WAITING)) == waiting
@@ -114,13 +113,9 @@ def test_the_backlog_of_a_blocked_key_stays_in_the_broker(outcome, waiting):
 
 @pytest.mark.parametrize("order", ["key", "strict"])
 def test_only_one_large_message_waits_in_a_worker_behind_another(order):
-    queue = Queue(["big"] * 20, size_bytes=1 << 20, order=order)
-    queue.run(lambda *_: None, steps=20)
-    assert [*queue.held] == [0, 1]
-    queue.terms = queue.terms._replace(order="strict")
-    queue.connect()
-    queue.run(lambda *_: None, steps=20)
-    assert len(queue.held) <= 4
+    queue = Queue(["big"] * 40, size_bytes=1 << 20, order=order)
+    queue.run(lambda offset, _: ACK if offset < 10 else None, steps=40)
+    assert [*queue.held] == [10, 11]
 
 
 def test_messages_without_a_key_can_be_free_of_the_order_also_when_they_come_again():
@@ -134,18 +129,6 @@ def test_messages_without_a_key_can_be_free_of_the_order_also_when_they_come_aga
     queue.now += HOUR
     queue.run()
     assert (sorted(queue.done), queue.table.records.count_ordered_keys()) == ([*range(100)], 0)
-
-
-def test_an_older_worker_decides_itself_which_messages_wait_for_each_other():
-    queue = Queue("x" * 30, order="key", follows_order=False)
-    queue.run(lambda *_: fail(), steps=30)
-    assert len(queue.held) == 30
-
-
-def test_successors_of_failed_messages_are_taken_back_when_they_fill_their_room():
-    queue = Queue([str(number // 3) for number in range(150)], order="key")
-    queue.run(lambda *_: fail())
-    assert (len(queue.begun), len(queue.held) <= 12) == (50, True)
 
 
 @pytest.mark.parametrize("order", ["key", "strict"])
@@ -201,7 +184,6 @@ def test_outcomes_are_stored_while_a_flood_of_failures_fills_every_step():
 @pytest.mark.parametrize("order", ["key", "strict"])
 def test_all_behind_a_failed_message_count_as_waiting_but_only_while_there_are_workers(order):
     queue = Queue("x" * 100, order=order)
-    queue.table.key_of = queue.keys.__getitem__
     queue.run(lambda *_: fail(), steps=40)
     assert (queue.counts(), queue.listed(State.WAITING), queue.listed(State.READY)) == (
         (0, 0, 100),
@@ -235,6 +217,7 @@ def test_messages_are_offered_after_cancellations_have_passed_what_may_be_leased
 def test_all_is_done_once_and_in_order_whatever_changes(seed):
     draw, queue, gone = random.Random(seed), Queue([]), set()
     kinds = [Terms(), Terms(order="key"), Terms(order="key"), Terms(order="strict"), Terms(fair="key")]
+    kinds.append(Terms(order="key", fair="key"))
     kinds = [each._replace(is_keyless_free=each.order == "key" and seed % 2 == 1) for each in kinds]
     names = draw.choice([2, 10, 100])
 
@@ -249,6 +232,7 @@ def test_all_is_done_once_and_in_order_whatever_changes(seed):
         queue.keys += [None] * draw.choice([0] * 18 + [1, 3])
         if step == 0 or draw.random() < 0.02:
             queue.terms = draw.choice(kinds)._replace(retries_s=[1.0] * 99, follows_order=draw.random() < 0.8)
+            queue.terms = queue.terms._replace(takes_recalls=draw.random() < 0.7)
             queue.connect()
         if draw.random() < 0.03 and queue.table.high_watermark:
             gone.add(offset := draw.randrange(queue.table.high_watermark))
@@ -273,8 +257,6 @@ def test_an_early_retry_delivers_each_failed_message_once_with_its_failure_count
     failed = set(queue.begun)
     if failover == "before":
         queue.take_over()
-    if "order" in terms:
-        queue.table.leave("w", queue.now_ms)
     total, offsets = 0, range(120)
     while offsets:
         retried, offsets = retry_now(queue.table, offsets, queue.now_ms)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import NEVER_LEASED
@@ -38,6 +38,8 @@ class Placement:
     """Which key of each new record the placement needs; see `record_keys`. Empty: it needs none, and new
     records are leased straight from the log.
     """
+    is_in_order = False
+    is_fair = False
 
     def __init__(self, places: Places) -> None:
         self._changes: Final = places.changes
@@ -59,15 +61,15 @@ class Placement:
                 self._waiting.add(offset, entry.due_at(now, now_ms))
             self._waking.pop(offset, None)
 
-    def finish(self, records: Range) -> None:
-        """Note that records which were held are done or dead. Only a placement with a `source` needs this."""
+    def finish(self, records: Iterable[Range]) -> None:
+        """Note that records are stored as done or dead. Only a placement with a `source` needs this."""
 
     def drop(self, records: OffsetSet) -> None:
         """Forget records that are about to be settled, wherever they are."""
 
     # --- time -------------------------------------------------------------------------------------------
 
-    def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
+    def tick(self, now: float, now_ms: int, *, held: int, open_max: int) -> None:
         """Wake the deferred records that are needed soon.
 
         `held`: how many open records do not await a lease. `open_max`: how many records may be open.
@@ -94,18 +96,26 @@ class Placement:
     def share_among(self, partitions: int) -> None:
         """Note how many partitions the topic has. They share the memory of one worker."""
 
-    @property
-    def barrier(self) -> int:
-        """The offset from which on no record may be leased, since it might pass an earlier one of its key."""
-        return OFFSET_MAX
+    def hold_from(self, stable_end: int) -> None:
+        """Admit no record from this offset on for a lease, until the next call."""
 
-    def must_take_back(self, now_ms: int) -> bool:
-        """Whether the owner of an ordered partition is to give back what it has not begun."""
-        return False
+    def turn_to(self, worker: str | None) -> None:
+        """Make `first_admitted` one that this worker may get. None: a caller that takes no successors."""
+
+    def note_leased(self, offset: int, worker: str | None) -> None:
+        """Note that a record of `waiting` is leased. `worker`: as in `turn_to`."""
+
+    def busy_behind(self, offset: int) -> Sequence[int]:
+        """Return the later records of this one's key that somebody may hold, in order."""
+        return ()
+
+    def key_of(self, offset: int) -> int:
+        """Return a number that two open records share only if one has to wait for the other."""
+        return ~offset
 
     @property
     def unread(self) -> int | None:
-        """The first waiting record whose key is not known, as after a fail-over. `learn` takes the key."""
+        """The first open record whose key is not known, as after a fail-over. `learn` takes the key."""
         return None
 
     def learn(self, start: int, keys: Sequence[int], size_bytes: int, now_ms: int) -> None:
@@ -129,14 +139,18 @@ class Placement:
 
     @property
     def admitted(self) -> Collection[int]:
-        """The open records that await the turn of their key. They are not in `waiting`."""
+        """The open records that await their turn. They are not in `waiting`."""
         return ()
+
+    def count_leasable(self) -> int:
+        """Count the records of `admitted` that may be leased now."""
+        return 0
 
     def first_admitted(self) -> int | None:
         """The record of `admitted` that is leased next; None if none may be leased now."""
         return None
 
-    def take_admitted(self, end: int) -> Range:
+    def take_admitted(self, end: int, worker: str | None) -> Range:
         """Remove `first_admitted`, and the records before `end` that may share its lease."""
         raise AssertionError("there are none")
 
@@ -150,8 +164,12 @@ class Placement:
         """Whether the records of a key wait behind a record that is not due."""
         return False
 
+    def blocked_successors(self, now_ms: int) -> Iterator[int]:
+        """Yield the open records that wait behind a record that is not due."""
+        return iter(())
+
     def count_ordered_keys(self, unplaced: int) -> int | None:
         """Count the keys of an ordered queue, each of which runs one record at a time. Each of the `unplaced`
-        new records counts as another key. None: there is no order, or only workers know the keys.
+        new records counts as another key. None: there is no order.
         """
         return None

@@ -7,14 +7,16 @@ and leases nothing until then.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import NamedTuple
 
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.queues.leases import Terms
 from millpond_broker.core.queues.placement.basic import Placement, Places
 from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
-from millpond_broker.core.queues.placement.record_keys import KEY, KEY_IF_ANY, ONE_KEY, UNKNOWN
+from millpond_broker.core.queues.placement.record_keys import KEY, KEY_IF_ANY, ONE_KEY
 from millpond_broker.core.queues.settings import ORDERS, QueueSettings
 
 
@@ -22,16 +24,16 @@ class _Preference(NamedTuple):
     """The terms of a worker that matter for the placement."""
 
     order: str
-    is_keyless_free: bool | None
-    """None: the worker is too old to say."""
+    is_keyless_free: bool
     fair: str
 
 
 class _Chosen(NamedTuple):
     """A kind of placement. The default needs no keys."""
 
-    is_in_order: bool = False
+    order: str = "none"
     source: str = ""
+    is_fair: bool = False
 
 
 class PlacementChooser:
@@ -55,10 +57,7 @@ class PlacementChooser:
     def join(self, worker: str, terms: Terms) -> None:
         """Add a worker, or change its terms."""
         self.leave(worker)
-        is_keyless_free: bool | None = terms.is_keyless_free
-        if terms.is_in_order and not terms.follows_order:
-            is_keyless_free = None
-        preference = self._of_workers[worker] = _Preference(terms.order, is_keyless_free, terms.fair)
+        preference = self._of_workers[worker] = _Preference(terms.order, terms.is_keyless_free, terms.fair)
         self._preferences[preference] += 1
 
     def leave(self, worker: str) -> None:
@@ -72,29 +71,44 @@ class PlacementChooser:
         return max([settings.order, *of_workers], key=ORDERS.index)
 
     def choose(self, settings: QueueSettings) -> None:
-        """Decide on the placement. With both an order and turns, the order applies."""
+        """Decide on the placement."""
         if not self.may_defer:
             return
         order = self.order(settings)
-        self._wanted = _Chosen(order != "none", self._source_for(order, settings))
+        fair = settings.fair or max((preference.fair for preference in self._preferences), default="")
+        if order == "none":
+            self._wanted = _Chosen(order, fair)
+        else:
+            source = self._source_for(order)
+            self._wanted = _Chosen(order, source, is_fair=fair == KEY and source != ONE_KEY)
         # The basic placement leases as `Deferring` does, so that change holds up nothing.
         self.is_pending = self._wanted != (self._current or _Chosen())
 
-    def _source_for(self, order: str, settings: QueueSettings) -> str:
-        """Return which keys the placement needs; see `record_keys`."""
+    def _source_for(self, order: str) -> str:
+        """Return which keys an order needs; see `record_keys`."""
         preferences = self._preferences
-        if order == "none":
-            return settings.fair or max((preference.fair for preference in preferences), default="")
-        if order == "strict":
+        if order == "strict" or not self.has_keys:
             return ONE_KEY
-        if not self.has_keys or any(preference.is_keyless_free is None for preference in preferences):
-            return UNKNOWN
         if preferences and all(preference.is_keyless_free for preference in preferences):
             return KEY_IF_ANY
         return KEY
 
-    def next_placement(self, places: Places) -> Placement | None:
-        """Return a new placement if another kind was chosen. The caller has to use it from now on."""
+    @property
+    def current_order(self) -> str:
+        """The order that the current placement keeps."""
+        return (self._current or _Chosen()).order
+
+    def takes_successors(self, terms: Terms) -> bool:
+        """Whether a worker keeps the order of the current placement among the records that it has."""
+        order, source, _ = self._current or _Chosen()
+        own_source = ONE_KEY if order == "strict" else KEY_IF_ANY if terms.is_keyless_free else KEY
+        return order != "none" and terms.follows_order and own_source == source
+
+    def next_placement(self, places: Places, unread: Callable[[], OffsetSet]) -> Placement | None:
+        """Return a new placement if another kind was chosen. The caller has to use it from now on.
+
+        `unread`: returns the records whose keys an order has to learn.
+        """
         wanted = self._wanted
         if wanted is None or wanted == self._current:
             return None
@@ -102,6 +116,6 @@ class PlacementChooser:
         self.is_pending = False
         if not wanted.source:
             return Deferring(places)
-        if wanted.is_in_order:
-            return InOrder(places, wanted.source)
+        if wanted.order != "none":
+            return InOrder(places, wanted.source, unread(), is_fair=wanted.is_fair)
         return InTurns(places, wanted.source)

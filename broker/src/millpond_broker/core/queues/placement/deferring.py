@@ -46,6 +46,11 @@ SPARE_PARKED: Final = 8
 """How many records of a deferred line stay open, besides two for each slot."""
 GRANTS_FOR_LINE: Final = 4
 """While too many keys await their claims, one line is woken for this many grants, so that no line starves."""
+UNREAD_MAX: Final = 1000
+CATCH_UP_SECONDS: Final = 10.0
+"""While over UNREAD_MAX records of a fair queue are unread, any of them may have the next turn, so admitted
+records wait. This is the longest such wait.
+"""
 _EVERYTHING: Final = 0
 """As the time of a visit: the visit reports all due keys, and happens even if there is no room to wake."""
 
@@ -54,7 +59,7 @@ class Deferring(Placement):
     """The placement of a queue without order or turns.
 
     `InOrder` and `InTurns` extend it. Besides members of `Placement`, they replace only the two `_kinds_*`
-    attributes, `_is_surplus`, `_place_woken` and `_wake_needed`.
+    attributes, `_defer_paused_lines`, `_place_woken` and `_wake_needed`.
     """
 
     _kinds_by_time: tuple[int, ...] = (TIME, ORDER, TURN)
@@ -84,8 +89,19 @@ class Deferring(Placement):
         """Whether a visit is due that the last tick has not made."""
         self._waking_from: dict[int, int] = {}
         """The first waking record of each key."""
+        self._behind_since: float | None = None
+        """Since when over UNREAD_MAX records are unread."""
+        self._is_catching_up = False
+        """Whether admitted records wait for that reason."""
         self._note_waking()
         self.plan_visits()
+
+    def note_unplaced(self, count: int, now: float) -> None:
+        if count <= UNREAD_MAX or not self.is_fair:
+            self._behind_since = None
+        elif self._behind_since is None:
+            self._behind_since = now
+        self._is_catching_up = self._behind_since is not None and now - self._behind_since < CATCH_UP_SECONDS
 
     def note_due(self, offset: int) -> None:
         self._visit_at(offset, AT_ONCE_MS)
@@ -202,12 +218,15 @@ class Deferring(Placement):
         if key & KIND in self._wanted and key in self._index:
             self._wanted[key & KIND][key] = None
 
-    def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
+    def _defer_paused_lines(self) -> None:
         for key, offsets, token_ms in self._parked.take_to_defer():
             for offset in offsets:
                 # Only the first record gets the time of the next token. The others wait behind it (rule Q20).
                 least_ms = token_ms if offset == offsets[0] else 0
                 self._defer(Range(offset, offset + 1), key_of_kind(SLOT, key), 0, least_ms)
+
+    def tick(self, now: float, now_ms: int, *, held: int, open_max: int) -> None:
+        self._defer_paused_lines()
         for key in self._parked.take_shortened():
             self._want(key_of_kind(SLOT, key))
         if not self._deferred.count:
@@ -266,8 +285,8 @@ class Deferring(Placement):
             room_left = max(0, room - len(self._waking))
             if not room_left and due_ms != _EVERYTHING:
                 break
-            if sum(map(len, self._wanted.values())) > WAITING_MAX:
-                break  # the keys that are wanted already have to be woken first
+            if sum(map(len, self._wanted.values())) > WAITING_MAX and not (self.is_fair and self.is_in_order):
+                break  # the keys that are wanted already have to be woken first, unless all take turns
             del self._visit_ms[page]
             if page in self._deferred.page_starts:
                 visits += self._visit(page, due_ms, now_ms + self._soon_ms, room_left)

@@ -20,15 +20,12 @@ from millpond_broker.core.queues.waiting import among
 
 ADMITTED_MAX: Final = 1000
 """New records are deferred while this many await their turn. Woken ones may double the number."""
-CATCH_UP_SECONDS: Final = 10.0
-"""While over ADMITTED_MAX records are unread, any of them may have the next turn, so admitted records wait.
-This is the longest such wait.
-"""
 
 
 class InTurns(Deferring):
     """The placement of a fair queue. Records that come again take no turns: they wait as in `Deferring`."""
 
+    is_fair = True
     _kinds_by_time = (TIME, ORDER)
 
     def __init__(self, places: Places, source: str) -> None:
@@ -42,10 +39,6 @@ class InTurns(Deferring):
         """The deferred key that was considered last. The next round of waking goes on behind it."""
         self._leases_until_round = 0
         """How many admitted records are to be leased before the next round of waking."""
-        self._behind_since: float | None = None
-        """Since when over ADMITTED_MAX records are unread."""
-        self._is_catching_up = False
-        """Whether admitted records wait for that reason."""
 
     # --- new records ----------------------------------------------------------------------------------
 
@@ -66,13 +59,6 @@ class InTurns(Deferring):
         if admitted_end < end:
             self._defer(Range(admitted_end, end), key)
         return end - start
-
-    def note_unplaced(self, count: int, now: float) -> None:
-        if count <= ADMITTED_MAX:
-            self._behind_since = None
-        elif self._behind_since is None:
-            self._behind_since = now
-        self._is_catching_up = self._behind_since is not None and now - self._behind_since < CATCH_UP_SECONDS
 
     def _admit(self, offset: int, key: int) -> None:
         if key not in self._turns:
@@ -116,13 +102,16 @@ class InTurns(Deferring):
     def admitted(self) -> Collection[int]:
         return self._admitted
 
+    def count_leasable(self) -> int:
+        return 0 if self._is_catching_up else len(self._admitted)
+
     def first_admitted(self) -> int | None:
         if not self._turns or self._is_catching_up:
             return None
         offsets = next(iter(self._turns.values()))
         return offsets[0]
 
-    def take_admitted(self, end: int) -> Range:
+    def take_admitted(self, end: int, worker: str | None) -> Range:
         key, offsets = self._turns.popitem(last=False)
         start = at = offsets[0]
         if self._turns:  # other keys wait, so this turn is one record

@@ -22,8 +22,6 @@ KEY_IF_ANY: Final = "key if any"
 """The source for the record's key, where records without one do not wait for each other."""
 ONE_KEY: Final = "one key"
 """The source for which all records have the same key."""
-UNKNOWN: Final = "unknown"
-"""The source if only the worker knows which records wait for each other."""
 HEADER: Final = "header:"
 """The beginning of a source that names a header."""
 NO_RECORD: Final = 0
@@ -31,7 +29,7 @@ NO_RECORD: Final = 0
 _NO_KEY: Final = 1
 """In place of a hash, for a record without a key."""
 UNORDERED: Final = 4
-"""In place of a hash, for a record that waits for no other. If it comes again, it gets an `own_key`."""
+"""In place of a hash, for a record that waits for no other. If it is deferred, it gets an `own_key`."""
 
 
 class RecordKeys(NamedTuple):
@@ -54,7 +52,7 @@ def record_keys(batch: Batch, source: str) -> RecordKeys:
     keys: Sequence[bytes | None] | None = None
     try:
         size_bytes = declared_body_bytes(batch) // header.record_count
-        if source not in (ONE_KEY, UNKNOWN):
+        if source != ONE_KEY:
             offsets, keys = _decode(batch, source)
     except CorruptBatch:  # workers get such records without keys, and reject them
         size_bytes = 0
