@@ -17,7 +17,7 @@ from millpond._jobs.call import Options, TaskInfo, call_of
 from millpond.admin import Admin
 from millpond.admin.queues import new_webhook_secret
 from millpond.cli import leftovers
-from millpond.errors import InvalidRequest, QueueFull
+from millpond.errors import InvalidConfig, InvalidRequest, QueueFull
 from millpond.tasks import TaskAdmin
 from millpond_broker.queues import webhooks
 from tests.sim.cluster.script import play
@@ -217,8 +217,9 @@ async def lease(client, queue):
 
 @row("order")
 async def order(client, queue):
-    await client.admin.alter_queue(*queue, order="strict")
-    assert set(await delivered(client)) == (READY if queue[0] == MAIN else set()), "an order is not copied"
+    with pytest.raises(InvalidConfig, match="give the task an order"):
+        await client.admin.alter_queue(*queue, order="strict")
+    assert set(await delivered(client)) == READY
 
 
 @row("fair")
@@ -258,14 +259,13 @@ def test_a_new_rate_topic_starts_with_the_settings_of_its_queue_and_can_opt_out(
     async def story(_world, client):
         await client.admin.set_queue_defaults("tasks.*", ttl=1000, depth=1000)
         await client.admin.create_topic(MAIN, partitions=1)
-        await client.admin.alter_queue(MAIN, MAIN, ttl=500, depth=None, order="key", dead_letter=False)
+        await client.admin.alter_queue(MAIN, MAIN, ttl=500, depth=None, dead_letter=False)
         await client.admin.pause_queue(MAIN, MAIN)
         await enqueue(client, READY)
         assert await delivered(client) == []
         await client.admin.set_queue_defaults("tasks.*", ttl=7)
         found = await settings(client)
         assert (found.ttl, found.depth, found.dead_letter) == (500, None, False)
-        assert found.order != "key"
         await client.admin.alter_queue(RATED, RATED, ttl=None, dead_letter=True)
         await client.admin.resume_queue(RATED, RATED)
         await client.admin.alter_queue(MAIN, MAIN, depth=70)
@@ -291,3 +291,15 @@ def test_every_queue_operation_and_setting_has_a_row():
     }
     per_topic = {"history", "list_traces", "reset_offsets"}
     assert {*calls, *QUEUE_SETTINGS} - COVERED == per_topic
+
+
+def test_rate_topics_take_the_retention_of_their_queue():
+    async def scenario(_world, client):
+        await fill(client)
+        await client.admin.alter_topic(MAIN, config={"retention_ms": 3_600_000})
+        await client.admin.create_topic(f"{MAIN}.task-later", partitions=1)
+        topics = await client.admin.list_topics()
+        shortened = {it.name for it in topics if it.config["retention_ms"] == "3600000"}
+        assert shortened == {MAIN, RATED, f"{RATED}.high", f"{MAIN}.task-later"}
+
+    play(scenario, brokers=1, voters=1)

@@ -209,16 +209,14 @@ async def test_the_rate_of_a_task_and_the_trace_of_its_caller_reach_the_worker(
     assert (about["task"], about["job_id"]) == ("traced", job.id)
 
 
-async def test_tasks_with_a_rate_run_in_an_ordered_queue(millpond_cluster, name):
-    def mail() -> None: ...
-
+async def test_a_task_queue_rejects_an_order_and_ignores_that_of_queue_defaults(millpond_cluster, name):
+    topic = f"tasks.{name}.queue-default"
     with closing(App(name, bootstrap=millpond_cluster.bootstrap)) as app:
-        backlog = await Task(app, mail, {}).aenqueue()
-        app.task(rate=50)(mail)
-        topic = f"tasks.{name}.queue-default"
         async with millpond_cluster.client() as client:
-            await client.admin.alter_queue(topic, topic, order="key")
-        limited = await app.task(name="limited", rate=50, limit=1)(lambda: None).aenqueue()
+            await client.admin.set_queue_defaults(f"tasks.{name}.*", order="key")
+            limited = await app.task(name="limited", limit=1)(lambda: None).aenqueue()
+            with pytest.raises(InvalidConfig) as rejected:
+                await client.admin.alter_queue(topic, topic, order="key")
+        assert rejected.value.key == "order"
         async with app.running():
-            await backlog.aresult(WAIT)
             await limited.aresult(WAIT)

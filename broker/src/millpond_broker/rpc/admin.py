@@ -14,7 +14,7 @@ from typing import Any, Final
 import grpc
 
 from millpond.v1 import admin_pb2
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import InvalidConfig, InvalidRequest
 from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import OF_SETTINGS
@@ -22,7 +22,7 @@ from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import SetBalancing
 from millpond_broker.core.metadata.topic_config import TopicConfig, texts_of
 from millpond_broker.core.queues.rate_topics import main_settings
-from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, shown_pairs
+from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, is_task_queue, shown_pairs
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
 from millpond_broker.rpc.gate import meter, sees, sees_cluster, sees_group, visible_metadata
@@ -228,6 +228,7 @@ class AdminService:
         )
 
     async def _alter_queue(self, request: admin_pb2.AlterQueueRequest) -> admin_pb2.QueueResponse:
+        _check_order(self._broker.metadata(), request)
         topic, version = await self._broker.queues().registry.alter(
             request.topic,
             request.group,
@@ -249,6 +250,16 @@ class AdminService:
         defaults = request.defaults
         version = await self._broker.queues().registry.set_defaults(defaults.pattern, dict(defaults.settings))
         return admin_pb2.QueuesChanged(version=version)
+
+
+def _check_order(image: MetadataImage, request: admin_pb2.AlterQueueRequest) -> None:
+    """Reject an order for a queue of tasks. A standby and a restore copy what their source has stored."""
+    if request.set.get("order", "none") == "none" or not is_task_queue(request.topic, request.group):
+        return
+    topic = image.topics.get(image.topic_ids.get(request.topic, b""))
+    if topic is not None and image.role.is_primary and not topic.config.restoring:
+        reason = 'does not order the jobs of a task queue; give the task an order, such as order="{customer}"'
+        raise InvalidConfig(key="order", reason=reason)
 
 
 def _queue_message(image: MetadataImage, topic: TopicImage, group: str) -> admin_pb2.Queue:

@@ -47,6 +47,7 @@ from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
 from millpond_broker.core.queues.dead_letter_retention import retention_changes
+from millpond_broker.core.queues.rate_topics import forwarded_retention, inherited_retention
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.replication import deletion
@@ -143,7 +144,9 @@ class Topics:
                     partitions=partitions,
                     replicas=replicas,
                     min_insync=min_insync,
-                    config=config,
+                    config=config
+                    if "restoring" in config
+                    else {**inherited_retention(image, name), **config},
                 )
             # Checked last: a repeated request must be told that the topic exists, even if there is no room.
             self._check_partition_limit(len(command.assignments))
@@ -224,6 +227,7 @@ class Topics:
                 await self._metadata.propose(changed)
             image = self._metadata.image
             inherited = [passed_on(companion, changed) for companion in companions_of(image, topic)]
+            inherited += forwarded_retention(image, topic, changed)
             for change in (*inherited, *retention_changes(image, changed)):
                 with suppress(UnknownTopic):  # deleted meanwhile
                     await self._metadata.propose(change)

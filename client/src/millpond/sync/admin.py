@@ -136,8 +136,9 @@ class Admin:
     alter_topic = _as_blocking(asyncio_admin.Admin.alter_topic)
     """Add partitions to a topic or change its settings.
 
-    The change also applies to the topic's companion topics, such as its priority topics. It is in effect
-    on every running broker when the call returns. To change the replication factor, use `set_replicas`.
+    The change also applies to the topic's companion topics, such as its priority topics, and a task
+    queue's retention to its rate topics. It is in effect on every running broker when the call returns.
+    To change the replication factor, use `set_replicas`.
 
     Args:
         name: The name of an existing topic.

@@ -1,4 +1,6 @@
-"""Which settings a queue of tasks copies to its rate topics (rule J18). `queues/registry.py` stores them."""
+"""Which settings a queue of tasks copies to its rate topics (rule J18). `queues/registry.py` stores those of
+the queue, and `serving/admin_topics.py` those of its topic.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +8,16 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from millpond.wire.rate_topics import main_topic_of
-from millpond_broker.core.metadata.commands import SetQueue
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.rate_topics import main_topic_of, rate_topics_of
+from millpond_broker.core.cluster.companions import companions_of
+from millpond_broker.core.metadata.commands import SetQueue, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.queues.dead_letter_retention import SETTINGS as RETENTION_KEYS
 from millpond_broker.core.queues.settings import QueueSettings, changed, new_settings, to_pairs
 
 WEBHOOK_KEYS: Final = frozenset(("webhook", "webhook_secret"))
-_NOT_COPIED: Final = frozenset(("seen", "since", "abandoned", "order"))  # an order would break a `limit`
+_NOT_COPIED: Final = frozenset(("seen", "since", "abandoned", "order"))  # a task queue has no order
 
 
 def main_settings(image: MetadataImage, topic: TopicImage, group: str) -> QueueSettings | None:
@@ -51,6 +56,31 @@ def initial_settings(image: MetadataImage, topic: TopicImage, group: str) -> Que
         keys -= dict(to_pairs(defaults)).keys()
     command = copy_command(image, replace(topic, queues={}), group, keys)
     return changed(defaults, command.set, command.unset)
+
+
+def inherited_retention(image: MetadataImage, name: str) -> dict[str, str]:
+    """Return the retention settings that a new topic with this name takes from its queue's main topic."""
+    main = image.topics.get(image.topic_ids.get(main_topic_of(name) or "", b""))
+    if main is None or main.config.restoring or not image.role.is_primary:
+        return {}
+    return {key: text for key, text in main.config_set if key in RETENTION_KEYS}
+
+
+def forwarded_retention(
+    image: MetadataImage, main: TopicImage, change: SetTopicConfig
+) -> list[SetTopicConfig]:
+    """Return the changes that a queue's rate topics and their priority topics take from its main topic."""
+    values = tuple((key, text) for key, text in change.set if key in RETENTION_KEYS)
+    unset = tuple(key for key in change.unset if key in RETENTION_KEYS)
+    if not (values or unset) or main.config.restoring or not image.role.is_primary:
+        return []
+    rated = [image.topics[image.topic_ids[name]] for name in rate_topics_of(main.name, image.topic_ids)]
+    return [
+        SetTopicConfig(topic.topic_id, values, unset)
+        for root in rated
+        for topic in (root, *companions_of(image, root))
+        if not (topic.name.endswith(DEAD_LETTERS) or topic.config.restoring)
+    ]
 
 
 def differing_keys(first: QueueSettings, second: QueueSettings) -> set[str]:

@@ -21,6 +21,7 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import check_fair_order, is_fair_option
 from millpond.wire.feature_levels import ABANDONED_LEVEL, FAIR_ORDER_LEVEL
 from millpond.wire.filters import parse_filter
+from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.metadata.stored_levels import QUEUE_RULES_LEVEL
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
@@ -96,7 +97,17 @@ def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSetti
     topic = queue_topic(image, topic_id, group)
     if topic is None:
         return DEFAULTS
-    return topic.queues.get(group, DEFAULTS)
+    settings = topic.queues.get(group, DEFAULTS)
+    if settings.order != "none" and is_task_queue(
+        topic.name, group
+    ):  # from queue defaults, or stored earlier
+        return replace(settings, order="none")
+    return settings
+
+
+def is_task_queue(topic: str, group: str) -> bool:
+    """Whether a group is that of an app's workers. Its queue has no order (rule J21)."""
+    return group == topic and is_queue_of_app(topic)
 
 
 def effective_settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSettings:
