@@ -63,6 +63,7 @@ nav:
           - tasks/periodic.md
           - tasks/duplicates.md
           - tasks/rate-limits.md
+          - tasks/order.md
           - tasks/batches.md
           - tasks/options.md
       - In your project:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import chats, failing_steps, outputs, steps, workflows
+from tests.sim.tasks import chats, failing_steps, ordered, outputs, steps, workflows
 from tests.sim.tasks.mutants import (
     CHAT_MUTANTS,
     FAILING_STEP_MUTANTS,
     MUTANTS,
+    ORDER_MUTANTS,
     OUTPUT_MUTANTS,
     STEP_MUTANTS,
     WORKFLOW_MUTANTS,
@@ -54,6 +55,10 @@ def test_a_chat_that_is_ending_loses_no_message():
     assert [(seed, broken) for seed in range(20) if (broken := chats.report_of(seed).broken)] == []
 
 
+def test_jobs_with_one_order_value_run_one_at_a_time_and_in_order():
+    assert [(seed, broken) for seed in range(60) if (broken := ordered.report_of(seed).broken)] == []
+
+
 def test_readers_end_with_exactly_the_output_of_their_jobs():
     assert [(seed, broken) for seed in range(40) if (broken := outputs.report_of(seed).broken)] == []
 
@@ -63,6 +68,7 @@ STORIES = {
     failing_steps: FAILING_STEP_MUTANTS,
     workflows: WORKFLOW_MUTANTS,
     chats: CHAT_MUTANTS,
+    ordered: ORDER_MUTANTS,
     outputs: OUTPUT_MUTANTS,
 }
 

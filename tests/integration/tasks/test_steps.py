@@ -41,7 +41,7 @@ def test_an_order_goes_through_all_kinds_of_steps(world):
     def label(order: int) -> Receipt:
         return Receipt(order, [])
 
-    @app.task(unique="{order}", limit=(1, "all"))
+    @app.task(unique="{order}", limit=(1, "all"), order="{order}")
     def fulfil(order: int) -> list[str]:
         job = current()
         receipt = job.step("charge", charge, order)

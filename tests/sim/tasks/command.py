@@ -6,7 +6,7 @@ import argparse
 from functools import partial
 
 from tests.sim.runner import conclude, run_seeds
-from tests.sim.tasks import chats, failing_steps, outputs, steps, workflows
+from tests.sim.tasks import chats, failing_steps, ordered, outputs, steps, workflows
 from tests.sim.tasks.run import run
 
 WORKLOADS = {
@@ -14,6 +14,7 @@ WORKLOADS = {
     "--failing-steps": (failing_steps.report_of, "the same, with failures, cancellations and retries"),
     "--workflows": (workflows.report_of, "channels, new runs and graceful cancellations"),
     "--chats": (chats.report_of, "jobs that run again for unread messages"),
+    "--ordered": (ordered.report_of, "jobs with an order, and their children"),
     "--outputs": (outputs.report_of, "jobs that emit, and their readers"),
 }
 

@@ -11,6 +11,7 @@ from millpond._jobs import identity
 from millpond._jobs.owner import (
     batches,
     finalizing,
+    lines,
     output,
     records,
     running,
@@ -23,10 +24,11 @@ from millpond.tasks import Task
 from millpond.tasks._rules import children, schedules, schemas, ticks
 from millpond.tasks._rules import output_reading as reading
 from millpond.tasks._rules.attempts import Attempts
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.wire.job_index import JobIndex
-from tests.sim.tasks import chats, failing_steps, judge, outputs, steps, workflows
+from tests.sim.tasks import chats, failing_steps, judge, ordered, outputs, steps, workflows
 
 
 class Mutant(NamedTuple):
@@ -143,6 +145,23 @@ CHAT_MUTANTS = {
     ),
     "unread messages are dropped": Mutant(
         chats.KEPT, Attempts._finish_by_owners, " and not answer.unread", ""
+    ),
+}
+ORDER_MUTANTS = {
+    "a job leaves its line when it waits": Mutant(
+        ordered.ALONE,
+        running.suspend,
+        "without_message(status, r",
+        "without_message(without_ticket(status), r",
+    ),
+    "a batch is enqueued in one request": Mutant(
+        ordered.IN_ORDER, Jobs._ask_in_order, "earlier[order] += bool(order)", "pass"
+    ),
+    "a child waits behind its parent": Mutant(
+        ordered.ENDS, records._line_of, "lender is not None and", "False and"
+    ),
+    "a ticket without a job stays": Mutant(
+        ordered.ENDS, lines.turn_answered, "_remove(change, key, command.ticket)", "pass"
     ),
 }
 

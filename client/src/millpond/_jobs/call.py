@@ -182,6 +182,10 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """How the job started, once a new run has replaced `task` and `arguments`."""
     defaulted: tuple[str, ...] = ()
     """For a chosen id: the arguments that equal their defaults, so that a repeat may leave them out."""
+    order: str = ""
+    """A digest of the job's order value. Equal values give the same digest in all tasks (rule J21)."""
+    lenders: dict[str, str] = {}
+    """For a child: the `order` of each job that waits for it, directly or not, with the nearest such job."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.
@@ -191,6 +195,11 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     def message_key(self) -> str:
         """The key of the message in its queue."""
         return self.token or self.id
+
+    @property
+    def needs_owner(self) -> bool:
+        """Whether the job is never plain, so that only its owner can enqueue it."""
+        return bool(self.key or self.order)
 
     @property
     def is_owned(self) -> bool:
@@ -264,6 +273,7 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
     timezone: str = "UTC"
     overlap: Literal["allow", "skip"] = "allow"
     fair: str | None = None
+    order: str | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
@@ -335,6 +345,8 @@ def check_call(call: TaskCall, bytes_max: int) -> None:
         raise ValueError(f"{call.lane!r:.300} is not the name of a queue")
     if len(call.arguments) > bytes_max:
         raise ValueError(f"its arguments have more than {bytes_max} bytes")
+    if call.order and not all(map(is_id, (call.order, *call.lenders.values()))):
+        raise ValueError("its order is not valid")
     for at_ms in (call.due_ms, call.expires_ms, call.keep_ms):
         if at_ms and not 0 < at_ms < _TIME_MS_MAX:
             raise ValueError("one of its times is out of range")
@@ -438,6 +450,7 @@ def call_of(
         is_unique=task.unique is not None,
         is_debounced=is_debounced,
         fair=fair,
+        order=order_of(task, arguments),
         aliases=task.aliases,
         defaulted=() if options.id is None else _defaulted(task, arguments),
     )
@@ -518,8 +531,37 @@ def key_of(task: TaskInfo, template: str, arguments: bytes, alias: str = "") -> 
 
     The digest is made from JSON, so that a caller without the task's code gets the same one.
     """
+    return _digest([alias or task.name, *_values_of(task, template, arguments)])
+
+
+def order_of(task: TaskInfo, arguments: bytes) -> str:
+    """Return a digest of the task's `order` with the values filled in, or "" if it has none. Raises
+    InvalidArguments.
+    """
+    if task.order is None:
+        return ""
+    values = iter(_values_of(task, task.order, arguments))
+    text = ""
+    for literal, field, _, _ in Formatter().parse(task.order):
+        text += literal
+        if field is not None:
+            value = next(values)
+            text += value if isinstance(value, str) else comparable(encode(value)).decode()
+    return _digest([text])
+
+
+def lent_line(order: str, lender: str) -> str:
+    """Name the line of a job's descendants that have its order value."""
+    return f"{order}:{lender}"
+
+
+def _digest(parts: list[Any]) -> str:
+    return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=16).hexdigest()
+
+
+def _values_of(task: TaskInfo, template: str, arguments: bytes) -> list[Any]:
     values = {parameter.name: parameter.default for parameter in task.parameters} | json.decode(arguments)
-    parts: list[Any] = [alias or task.name]
+    parts: list[Any] = []
     paths: list[list[str]] = [[]]  # the empty path names the whole object
     if template != ALL_ARGUMENTS:
         paths = fields_of(template)
@@ -531,4 +573,4 @@ def key_of(task: TaskInfo, template: str, arguments: bytes, alias: str = "") -> 
                 raise InvalidArguments(task=task.name, argument=path[0], reason=reason)
             value = value[name]
         parts.append(value)
-    return hashlib.blake2b(json.encode(parts, order="sorted"), digest_size=16).hexdigest()
+    return parts

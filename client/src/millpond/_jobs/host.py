@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from millpond._jobs.owner.catalog import current_catalog
 from millpond._jobs.owner.change import Change, Cold, Partition, Rights, Write, allow_all
-from millpond._jobs.owner.commands import Answer, Command, Later, MemberEnded, Refused, Watched
+from millpond._jobs.owner.commands import Answer, Command, Later, Leave, MemberEnded, Refused, Watched
 from millpond._jobs.owner.effects import Effect, Produce, Send
 from millpond._jobs.owner.machine import (
     Outcome,
@@ -669,7 +669,7 @@ def _is_mere_receipt(performed: Performed) -> bool:
     _, effect, outcome = performed
     if isinstance(effect, Produce):
         return effect.passes_depth and isinstance(outcome, Produced)
-    return isinstance(effect, Send) and isinstance(effect.commands[0], MemberEnded)
+    return isinstance(effect, Send) and isinstance(effect.commands[0], MemberEnded | Leave)
 
 
 def _has_written(performed: Performed, change: Change) -> bool:

@@ -10,6 +10,7 @@ import hashlib
 from typing import Final
 
 from millpond._jobs.status import JOB
+from millpond.wire.jobs import LINE
 from millpond.wire.jobs import UNIQUE as UNIQUE  # noqa: PLC0414 - ids are placed by it
 from millpond.wire.partitioner import partition_for
 
@@ -40,6 +41,11 @@ def beside_key(job: str, key: str) -> str:
     both keys in one batch.
     """
     return placed(job[:-2], partition_for((UNIQUE + key).encode(), STATE_PARTITIONS))
+
+
+def beside_line(job: str, order: str) -> str:
+    """As `beside_key`, for the line of an order value."""
+    return placed(job[:-2], partition_for((LINE + order).encode(), STATE_PARTITIONS))
 
 
 def beside_members(batch: str) -> str:

@@ -107,6 +107,17 @@ class Children(Struct, frozen=True, omit_defaults=True):
     round: int = 0
 
 
+class Ticket(Struct, frozen=True, omit_defaults=True):
+    """A job's place in a line (rule J21). The `id` is new each time that a job joins."""
+
+    line: str
+    id: str
+    state: Literal["joining", "waiting", "first", "lent"] = "joining"
+    """A spent ticket is `lent` while descendants of its job may still be using its turn."""
+    home: str = ""
+    """The state topic in which the ticket became first. In a restored copy, the line has to confirm that."""
+
+
 class Owned(Struct, frozen=True, omit_defaults=True):
     """The owner's part of a status. What the owner still has to send follows from it (rule J2)."""
 
@@ -137,6 +148,10 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     application: Application | None = None
     grant: str = ""
     """Names this job's hold on its unique key, until that is freed."""
+    ticket: Ticket | None = None
+    """Only an unfinished job has one. Unless it is first, the job is asleep, and has no `wake_ms`."""
+    spent_tickets: tuple[Ticket, ...] = ()
+    """Tickets that the job has given up, and that are still to be taken out of their lines."""
     stale: tuple[MessageName, ...] = ()
     """Messages that no longer count, and are still to be taken out of their queue."""
     watchers: tuple[Watcher, ...] = ()

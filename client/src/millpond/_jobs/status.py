@@ -48,6 +48,7 @@ WaitsFor: TypeAlias = Literal[
     "time",
     "retry",
     "batch",
+    "order",
     "queue",
     "resume",
     "worker",
@@ -293,6 +294,12 @@ class Status(Struct, frozen=True, omit_defaults=True):
     def is_being_withdrawn(self) -> bool:
         """Whether the job is cancelled as soon as its message is taken out of its queue."""
         return self.phase == "open" and self.is_cancel_requested
+
+    @property
+    def awaited_line(self) -> str:
+        """The line in which the job waits for its turn, if it does (rule J21)."""
+        ticket = None if self.owned is None else self.owned.ticket
+        return "" if ticket is None or ticket.state == "first" else ticket.line
 
     @property
     def awaits_batch(self) -> bool:

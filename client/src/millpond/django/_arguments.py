@@ -57,7 +57,7 @@ class DjangoSignature(Signature):
         self._outer = signature_of(task, follow_wrapped=False)
         info = own.settings.info
         limit = own.settings.limit
-        templates = info.unique, info.fair, None if limit is None else limit.key
+        templates = info.unique, info.fair, info.order, None if limit is None else limit.key
         self._keyed = {path[0] for each in templates for path in fields_of(each or "")}
         self._unwarned = set(self._keyed if hasattr(task.func, "__wrapped__") else ())
 

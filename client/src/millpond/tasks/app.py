@@ -297,11 +297,15 @@ class App:
                 the same key is unfinished, `enqueue` returns that job. A caller that dies during `enqueue`
                 does not leave the key locked.
             limit: Maximum number of jobs that run concurrently across all workers: `2` in total, or
-                `(2, "{tenant}")` per key.
+                `(2, "{tenant}")` per key. A limit of 1 is a lock, so a job that sleeps, or waits for a
+                signal, a message or a child, fails unless its task has `order`.
             rate: Maximum job starts per second across all workers: `5` in total, or `(5, "{tenant}")` per
                 key. A per-key rate and a `limit` must use the same key.
             fair: A key template such as `"{tenant}"`. Waiting jobs take turns by key. This applies to the
                 task's entire queue.
+            order: A key template such as `"{customer}"`. Jobs with the same value run one at a time, in the
+                order of their enqueues, including their retries and waits. The value is the filled-in
+                template, and all tasks of the app share it.
             cron: A five-field cron expression that runs the task periodically, without arguments.
             timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
             every: An interval of at least one second at which to run the task, without arguments. It cannot
@@ -387,6 +391,7 @@ class App:
             rate: Maximum job starts per second across all workers: `5` in total, or `(5, "{tenant}")` per
                 key.
             fair: A key template. Waiting jobs take turns by key, in the task's entire queue.
+            order: A key template. Jobs with the same value run one at a time, in the order of their enqueues.
 
         Returns:
             The `BulkTask`, or a decorator that creates it if only options are given.

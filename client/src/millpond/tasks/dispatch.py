@@ -130,6 +130,8 @@ class Dispatch:
         """
         self._app = app
         self.overruns = Overruns(grace_s)
+        self.handled = 0
+        """How many jobs with an order have left their handlers."""
         self._metrics = metrics
         self._port = jobs.port
         self._attempts = Attempts(
@@ -276,6 +278,7 @@ class Dispatch:
         except _StillRunning:  # `overruns` keeps the message until the body has ended
             return
         finally:
+            self.handled += bool(call.order)
             gate.leave(message, has_run=ended is not None)
             if self._seats and id(message) in self._seats:
                 lane, seat = self._seats.pop(id(message))
@@ -659,10 +662,10 @@ def _is_suspect(message: Message[Any, Any]) -> bool:
 
 
 def _is_exclusive(message: Message[Any, Any], call: TaskCall) -> bool:
-    """Whether a job keeps others from running: it has a slot or token of a limit, or a unique or debounce
-    key.
+    """Whether a job keeps others from running: it has a slot or token of a limit, a unique or debounce
+    key, or an order.
     """
-    return message.granted is not None or bool(call.key)
+    return message.granted is not None or call.needs_owner
 
 
 def _start_ttl_ms(limit_s: float | None) -> int:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import Pause, TaskCall, key_of
+from millpond._jobs.call import Pause, TaskCall, key_of, lane_of, order_of
 from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.status import Progress, Status
 from millpond.tasks._rules.attempts import (
@@ -36,7 +36,7 @@ from millpond.tasks.body import outcome_of_error
 from millpond.tasks.context import Current
 from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
-from millpond.wire.errors import InvalidArguments, InvalidRequest, MillpondError, UnknownTask
+from millpond.wire.errors import InvalidArguments, InvalidConfig, MillpondError, UnknownTask
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.trace_context import TraceContext
 
@@ -72,9 +72,17 @@ def _take_limits(lease: Lease, task: Task[Any, Any], call: TaskCall) -> bool:
         first_name = (*task.info.aliases, task.name)[0]
         key = key_of(task.info, "all", b"{}", first_name)
         slots = None if slot is None else slot.slots
-        with suppress(InvalidRequest):  # an ordered queue has no tokens, so its backlog runs without the rate
-            return lease.take_token(min(max(rate, RATE_MIN), RATE_MAX), key, slots)
+        return lease.take_token(min(max(rate, RATE_MIN), RATE_MAX), key, slots)
     return slot is None or _take(lease, slot)
+
+
+def _corrections(task: Task[Any, Any], call: TaskCall) -> tuple[str, str]:
+    """Return the `order` and the `lane` of a job's `Begin`. Each is empty unless the call differs from what
+    its task needs (rules J21 and J22). Raises InvalidArguments.
+    """
+    order = "" if call.order else order_of(task.info, bytes(call.arguments))
+    is_outside_lock = task.settings.has_lock and call.lane != lane_of(task.info)
+    return order, lane_of(task.info) if is_outside_lock else ""
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
@@ -89,6 +97,21 @@ def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcom
     until_ms = now_ms + round(1000 * outcome.seconds)
     timers = ((now_ms, until_ms - now_ms),)
     return outcome._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, "", timers=timers))
+
+
+def _without_unlocking(outcome: AttemptOutcome, task: Task[Any, Any], call: TaskCall) -> AttemptOutcome:
+    """Fail a job that would give up its task's lock to wait (rule J22). A step's retry does so as any retry
+    does, and a job that has waited before has nothing left to protect.
+    """
+    pause = outcome.pause
+    if pause is None or pause.kind == "step" or call.is_resumed or not task.settings.has_lock:
+        return outcome
+    reason = (
+        f"the job would release the lock of {task.name} to wait in its step {pause.name!r}."
+        ' Replace the limit of 1 with order=, such as order="{account}", which holds through waits'
+    )
+    failed = outcome_of_error("fail", InvalidConfig(key="limit", reason=reason))
+    return failed._replace(started_ms=outcome.started_ms, has_steps=True, entries=outcome.entries)
 
 
 def _outcome_without_task(call: TaskCall) -> AttemptOutcome:
@@ -163,9 +186,12 @@ async def attempt(
     # Find the task, and take what its job needs: a slot of its limit, and places in this worker.
     task = app.find_task(call.task)
     outcome = None if task is not None else _outcome_without_task(call)  # set early if the job cannot run
+    order = lane = ""
     try:
-        if task is not None and not _take_limits(lease, task, call):
-            return None
+        if task is not None:
+            if not _take_limits(lease, task, call):
+                return None
+            order, lane = _corrections(task, call)
     except InvalidArguments as error:
         outcome = outcome_of_error("unfit", error)
     may_enter = enter is None or task is None or await enter(task)
@@ -179,8 +205,8 @@ async def attempt(
     is_graceful = task is not None and task.settings.is_graceful
     delivery = attempts.delivery_of(call, lease, trace, is_graceful=is_graceful or task is None)
     admission: Admission | None = Admission(delivery)
-    if lacks_retries or needs_status(call, lease):
-        admission = await attempts.admit(delivery, lease, lacks_retries=lacks_retries)
+    if lacks_retries or order or lane or needs_status(call, lease):
+        admission = await attempts.admit(delivery, lease, lacks_retries=lacks_retries, order=order, lane=lane)
     if admission is None:
         return None
     if may_have_run:
@@ -210,7 +236,7 @@ async def attempt(
             has_output=admission.has_output,
         )
         outcome = lost_outcome(waits, count) or await run(task, job, admission)
-        outcome = with_last_lines(outcome, job)
+        outcome = with_last_lines(_without_unlocking(outcome, task, call), job)
         # A new result of a step starts the count again. After a crash or a time limit, the outcome may not
         # tell whether the body had steps.
         has_failed_again = count > 1 and outcome.kind == "error"

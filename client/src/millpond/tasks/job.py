@@ -475,7 +475,7 @@ def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> 
     edits = ""
     if call.is_debounced:
         edits = call.key or call.id
-    is_own_message = is_sent and job.is_new and not call.key
+    is_own_message = is_sent and job.is_new and not call.needs_owner
     sent = call if is_own_message else None
     return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 

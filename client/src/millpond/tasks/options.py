@@ -62,6 +62,7 @@ class _CommonOptions(TypedDict, total=False):
     limit: int | tuple[int, str]
     rate: float | tuple[float, str]
     fair: str
+    order: str
 
 
 class TaskOptions(_CommonOptions, ScheduleOptions, total=False):
@@ -109,6 +110,11 @@ class Settings(NamedTuple):
     """Whether the messages that a finished job has not read are only logged."""
     runs_again: bool = False
     """Whether a run that has taken a message, and leaves others unread, is followed by another."""
+
+    @property
+    def has_lock(self) -> bool:
+        """Whether the task relies on a limit of 1 to keep its jobs apart (rule J22)."""
+        return self.limit is not None and self.limit.slots == 1 and self.info.order is None
 
     def waits_of(self, call: TaskCall) -> tuple[float, ...]:
         """Return the seconds before each retry of a job. A parent may have chosen them for its child."""
@@ -189,6 +195,9 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
         check_template("fair", signature, fair)
         if not fields_of(fair):
             raise InvalidConfig(key="fair", reason=f'{fair!r} names no parameter, as "{{tenant}}" does')
+    order = options.get("order")
+    if order is not None:
+        check_template("order", signature, order)
     cron, every, timezone = _schedule_of(signature, options)
     return TaskInfo(
         name=name,
@@ -199,6 +208,7 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
         unique=ALL_ARGUMENTS if unique is True else unique or None,
         rate=rate,
         fair=fair,
+        order=order,
         cron=cron,
         every=every,
         timezone=timezone,

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 from msgspec import Raw, Struct, json, structs
 
 from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, encode, key_of
-from millpond._jobs.ids import beside_key
+from millpond._jobs.ids import beside_key, beside_line
 from millpond.tasks._advice import missing_attribute, with_checked_options
 from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, Record, check_same_work, enqueue_batch, plan
@@ -423,6 +423,8 @@ class Bound(Generic[P, R]):
         has_new_id = not (job_id or self._options.id)
         if call.key and has_new_id:
             call = structs.replace(call, id=beside_key(call.id, call.key))
+        elif call.order and has_new_id:
+            call = structs.replace(call, id=beside_line(call.id, call.order))
         # What a job or a worker's process enqueues continues accepted work, and may use a disk's reserve.
         if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
             call = structs.replace(call, is_follow_up=True)
@@ -603,7 +605,14 @@ def declaration_of(task: Task[Any, Any], *, has_outbox: bool = False) -> Declara
     """Return what a worker publishes about a task, for callers that lack its code."""
     schemas = (Raw(task.signature.schema()),)
     info = structs.asdict(task.info)
-    return Declaration(**info, schemas=schemas, has_outbox=has_outbox, is_graceful=task.settings.is_graceful)
+    settings = task.settings
+    return Declaration(
+        **info,
+        schemas=schemas,
+        has_outbox=has_outbox,
+        is_graceful=settings.is_graceful,
+        has_lock=settings.has_lock,
+    )
 
 
 def default_name(function: Callable[..., Any]) -> str:

@@ -419,7 +419,7 @@ class Worker:
             _reach(self._started)
             periodic = [lanes.start(self._keep_declared(release, open_new_lanes), "release")]
             if self._is_burst:
-                periodic.append(lanes.start(self._stop_when_empty(backend), "burst"))
+                periodic.append(lanes.start(self._stop_when_empty(backend, dispatch), "burst"))
             await _reached(self._stopping)
             await end(*periodic)
             leases.push_async_callback(_leave, release)
@@ -517,9 +517,9 @@ class Worker:
             else:
                 has_failed = False
 
-    async def _stop_when_empty(self, backend: Backend) -> None:
+    async def _stop_when_empty(self, backend: Backend, dispatch: Dispatch) -> None:
         """For `burst`: stop the worker when two rounds in a row have found nothing to do."""
-        empty_rounds = 0
+        empty_rounds = handled = 0
         while empty_rounds < 2:  # a job may enqueue another in a lane that was just counted
             await asyncio.sleep(BURST_SECONDS)
             with suppress(MillpondError):
@@ -527,7 +527,10 @@ class Worker:
                 counts = [await backend.count(lane) for lane in list(self._lane_workers)]
                 has_jobs_away = any(gate.has_jobs_away for gate in self._gates.values())
                 has_messages = any(count["ready"] or count["leased"] for count in counts)
-                is_busy = is_relaying or has_jobs_away or has_messages
+                # The next job of an order gets its message only a moment after the previous one has ended.
+                has_worked = handled != dispatch.handled
+                handled = dispatch.handled
+                is_busy = is_relaying or has_jobs_away or has_messages or has_worked
                 empty_rounds = 0 if is_busy else empty_rounds + 1
         self.stop()
 

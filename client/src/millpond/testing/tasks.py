@@ -358,7 +358,14 @@ class _MemorySession(AppSession):
         return status is not None and status.is_final
 
     def _is_asleep(self, status: Status) -> bool:
-        """Whether a job waits for a time. A job that waits for its children does so if any child does."""
+        """Whether a job waits for a time. A job that waits for its children does so if any child does,
+        and one that waits for its turn does so if the job before it does.
+        """
+        if status.awaited_line:
+            order = status.call.order
+            return any(
+                self._is_asleep(it) for it in self._held() if it.call.order == order and not it.awaited_line
+            )
         pause = status.call.pause if status.is_suspended else None
         if pause is None:  # the next run may have a delay
             return status.phase == "held" and status.call.is_resumed and status.call.due_ms is not None

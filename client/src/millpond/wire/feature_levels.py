@@ -28,3 +28,5 @@ MOVE_THROTTLE_LEVEL: Final = 27
 """A reassignment stores its own throttle, and `catch_up_rate` is only a limit that a user sets (rule 79)."""
 FAIR_ORDER_LEVEL: Final = 27
 """A queue can have both `order` and `fair` (rule Q19)."""
+ORDERED_JOBS_LEVEL: Final = 27
+"""Job owners keep the jobs with one `order` value in a line (rule J21)."""

@@ -13,14 +13,15 @@ from millpond._jobs.owner import steps
 from millpond._jobs.owner.change import Change, Write
 from millpond._jobs.owner.commands import Begin, Delivery, Finish, Sighting
 from millpond._jobs.owner.effects import Find, message_name
-from millpond._jobs.owner.machine import Performed, Searched, decide
 from millpond._jobs.status import JOB, Status, put_of
+from millpond._jobs.owner.machine import Performed, Searched, checks_for, decide
 from millpond.errors import InvalidRequest, TooManyKeys
 from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import ask, read_history
 from millpond.tasks._unowned_format import histories
 from millpond.tasks.backends.memory import Clock, MemoryPort
+from millpond.wire.jobs import Mark
 
 
 @pytest.fixture
@@ -131,3 +132,28 @@ async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_sig
     await store_legacy(jobs, call, Entry("charge", "done", 1))
     assert await jobs.cancel("job") == "cancelled"
     assert (await jobs.retry("job")).status.owned.has_legacy_steps
+
+
+@pytest.mark.parametrize("older", ["order:value", "job:second"])
+async def test_a_line_goes_on_after_a_restore_has_it_and_its_jobs_at_different_moments(jobs, older):
+    """Rule J21."""
+    owner = jobs.port.owner
+    for job in ("first", "second", "third"):
+        await jobs.enqueue(replace(new_call(jobs, job), order="value"), is_named=False)
+    waiting = owner.keys.read("job:second")
+    await jobs.cancel("first")
+    if older == "job:second":  # it has not heard of its turn
+        owner.keys.write(Write(older, waiting.value, mark=Mark(is_protected=True)))
+    else:  # the line does not exist yet
+        await jobs.cancel("second")
+        third = await jobs.read("third")
+        owned = replace(third.owned, stage="asleep", ticket=replace(third.owned.ticket, state="waiting"))
+        waiting = encode(replace(third, phase="held", owned=owned))
+        owner.keys.write(Write("job:third", waiting, mark=Mark(is_protected=True)))
+        for key in (older, f"ticket:{owned.ticket.id}"):
+            owner.keys.write(Write(key, None))
+    job = "second" if older == "job:second" else "third"
+    assert (await jobs.read(job)).awaited_line == "value"
+    owner._perform(JOB + job, checks_for(owner.change(), JOB + job))
+    owner.catch_up()
+    assert (await jobs.read(job)).phase == "open"

@@ -68,6 +68,7 @@ class DeclaredTask(msgspec.Struct, kw_only=True):
     unique: str | None
     rate: float | None
     fair: str | None
+    order: str | None
     cron: str | None
     every: float | None
     timezone: str

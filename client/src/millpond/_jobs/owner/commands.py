@@ -24,6 +24,7 @@ from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
+from millpond.wire.jobs import LINE
 
 CUT: Final = Raw(b'"cut"')
 """The shape of an entry whose value `ReadSteps` has left out."""
@@ -241,6 +242,10 @@ class Begin(_Command, frozen=True):
     is_graceful: bool = False
     """Whether the job is graceful even before its first step. Only workers of feature level 26 ask for that.
     """
+    order: str = ""
+    """The order value of a job whose caller did not know that its task has one (rule J21)."""
+    lane: str = ""
+    """The lane of a task with a limit of 1, if the job's message is in another one (rule J22)."""
 
 
 class Store(_Command, frozen=True):
@@ -364,6 +369,33 @@ class Free(_KeyCommand, frozen=True):
     """When the job's latest call was made, if it is debounced."""
 
 
+class _LineCommand(_Command, frozen=True):
+    line: str
+    ticket: str
+
+    @property
+    def key(self) -> str:
+        return LINE + self.line
+
+
+class Join(_LineCommand, frozen=True):
+    """Add a job's ticket at the end of a line."""
+
+
+class Leave(_LineCommand, frozen=True):
+    """Take a job's ticket out of a line."""
+
+
+class Reclaim(_LineCommand, frozen=True):
+    """Wait until the line to which a job has lent the turn of this ticket is empty."""
+
+
+class Turn(_Command, frozen=True):
+    """Tell a job that this ticket is the first of its line."""
+
+    ticket: str
+
+
 class Offer(_Command, frozen=True):
     """Ask the job that has a unique key whether it stands for a call. Only a debounced call is given as
     `call`.
@@ -401,7 +433,9 @@ Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJ
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
 OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish | HandOver
 OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
-Command: TypeAlias = OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded
+Command: TypeAlias = (
+    OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded | Join | Leave | Reclaim | Turn
+)
 
 
 # --- answers --------------------------------------------------------------------------------------------
@@ -566,7 +600,7 @@ class Unchecked(_Answer, frozen=True):
 
 
 class Vacated(_Answer, frozen=True):
-    """The job does not need its unique key any more, since this time."""
+    """The job does not need its unique key or its ticket any more, since this time."""
 
     at_ms: int = 0
 

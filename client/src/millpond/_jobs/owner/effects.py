@@ -14,12 +14,23 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Raw, Struct, json
 
 from millpond._jobs.backend_types import Outgoing
-from millpond._jobs.call import TaskCall, encode, message_of
+from millpond._jobs.call import TaskCall, encode, lent_line, message_of
 from millpond._jobs.history import Entry, Raised
 from millpond._jobs.ids import id_of_member
 from millpond._jobs.owner.change import Change
-from millpond._jobs.owner.commands import Cancel, Command, Enqueue, Free, MemberEnded, Offer, Take
-from millpond._jobs.ownership import Application, MessageName, Owned, Request, Watcher
+from millpond._jobs.owner.commands import (
+    Cancel,
+    Command,
+    Enqueue,
+    Free,
+    Join,
+    Leave,
+    MemberEnded,
+    Offer,
+    Reclaim,
+    Take,
+)
+from millpond._jobs.ownership import Application, MessageName, Owned, Request, Ticket, Watcher
 from millpond._jobs.status import Status
 from millpond.wire.jobs import NEVER_MS
 
@@ -128,7 +139,7 @@ def timer_of(status: Status, owned: Owned) -> int:
     """Return when an unfinished job wakes or expires, or NEVER_MS."""
     if owned.stage == "asleep" and owned.wake_ms is not None:
         return owned.wake_ms
-    if status.has_unbegun_owned_message:
+    if status.has_unbegun_owned_message or status.awaited_line:
         return status.call.expires_ms or NEVER_MS
     return NEVER_MS
 
@@ -144,6 +155,14 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
         effects.append(
             Produce(message, passes_depth=not owned.is_refusable, trace=owned.trace, baggage=owned.baggage)
         )
+    if owned.ticket is not None and owned.ticket.state == "joining":
+        effects.append(joining(call, owned.ticket))
+    for ticket in owned.spent_tickets:
+        command: Command = Leave(call.id, ticket.line, ticket.id)
+        if ticket.state == "lent":
+            order, _, _ = ticket.line.partition(":")
+            command = Reclaim(call.id, lent_line(order, call.id), ticket.id)
+        effects.append(Send((command,)))
     if owned.uncancelled:
         children = owned.uncancelled[0]
         indexes = range(children.start, min(children.size, children.start + CANCELLED_TOGETHER))
@@ -161,6 +180,11 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
                 if counts_for(status, watcher)
             ]
     return effects
+
+
+def joining(call: TaskCall, ticket: Ticket) -> Send:
+    """Return the effect that makes sure that a job's line has its ticket."""
+    return Send((Join(call.id, ticket.line, ticket.id),))
 
 
 def counts_for(status: Status, watcher: Watcher) -> bool:

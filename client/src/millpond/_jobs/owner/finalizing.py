@@ -40,6 +40,7 @@ from millpond._jobs.owner.records import (
     to_be_produced,
     with_owned,
     without_message,
+    without_ticket,
     woken,
 )
 from millpond._jobs.owner.steps import Steps, may_have_history
@@ -69,12 +70,12 @@ def is_void(change: Change, job: str, watcher: Watcher) -> bool:
 def end(change: Change, status: Status) -> Status:
     """Store a status that has just become final. The job's history and output are to be removed with its
     record, and the children of a cancelled job are cancelled too. The effects of the new record free the
-    job's unique key and tell its watchers.
+    job's unique key and its order value, and tell its watchers.
     """
     status = replace(status, withdraw_ms=None)
     if status.is_plain:
         return save(change, status)
-    status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
+    status = with_owned(without_ticket(status), wake_ms=None, stage="sent", is_refusable=False)
     if status.has_waiting_edit:  # the edit must not wait for a worker's clock
         status = replace(status, finished_ms=min(status.finished_ms or 0, change.now_ms))
     if may_have_history(status) and (steps := Steps.of(change, status)).exists:
@@ -103,11 +104,14 @@ def end_unbegun(change: Change, status: Status) -> Status:
 
 
 def is_undecided(status: Status) -> bool:
-    """Whether the owner does not know yet if this job will stay or run. Other commands wait for that."""
+    """Whether the owner does not know yet if this job will stay or run, or where it is in its line. Other
+    commands wait for that.
+    """
     owned = status.owned
     if owned is None:
         return False
-    return owned.application is not None or owned.is_refusable
+    is_joining = owned.ticket is not None and owned.ticket.state == "joining"
+    return owned.application is not None or owned.is_refusable or is_joining
 
 
 def lacks_import(change: Change, status: Status) -> bool:

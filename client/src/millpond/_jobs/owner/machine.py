@@ -20,6 +20,7 @@ from millpond._jobs.owner import (
     batches,
     catalog,
     finalizing,
+    lines,
     output,
     running,
     starting,
@@ -38,6 +39,7 @@ from millpond._jobs.owner.effects import (
     Withdraw,
     counts_for,
     effects_of,
+    joining,
     message_name,
     timer_of,
 )
@@ -61,6 +63,7 @@ from millpond._jobs.ownership import Request
 from millpond._jobs.status import JOB, Status, remembered_ms
 from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.jobs import LINE
 
 LOCAL_ROUNDS_MAX: Final = 16
 LOCAL_BYTES_MAX: Final = 1 << 20
@@ -200,6 +203,8 @@ def effects_for(change: Change, key: str) -> Sequence[Effect]:
     """Return what is to be done now for the record with this key. Raises Cold and ValueError."""
     if key in change.written:
         return change.written[key].effects
+    if key.startswith(LINE):
+        return lines.effects_of_line(change, key, is_check=False)
     if not key.startswith(JOB):
         return []
     status = load(change, key.removeprefix(JOB))
@@ -210,14 +215,18 @@ def effects_for(change: Change, key: str) -> Sequence[Effect]:
 
 
 def checks_for(change: Change, key: str) -> list[Effect]:
-    """Return the questions that show whether a job still has what it waits for (rules J6 and J7). Raises Cold
-    and ValueError.
+    """Return the questions that show whether a job still has what it waits for (rules J6, J7 and J21).
+    Raises Cold and ValueError.
     """
+    if key.startswith(LINE):
+        return lines.effects_of_line(change, key, is_check=True)
     status = load(change, key.removeprefix(JOB))
     if status is None or status.is_final:
         return []
     if status.has_message:
         return [Find(message_name(status), status.stamp)]
+    if status.awaited_line and (ticket := owned_of(status).ticket):
+        return [joining(status.call, ticket)]
     return batches.checks_of(change, status)
 
 
@@ -232,7 +241,7 @@ def _tick(change: Change, tick: Tick) -> None:
     if tick.key.startswith(HEAD):
         Steps(change, "", tick.key.removeprefix(HEAD)).handle_timer()
         return
-    status = load(change, tick.key.removeprefix(JOB))
+    status = load(change, tick.key.removeprefix(JOB)) if tick.key.startswith(JOB) else None
     if status is None or status.owned is None:
         return
     if status.is_final:
@@ -243,6 +252,8 @@ def _tick(change: Change, tick: Tick) -> None:
         return
     if status.has_message:  # the only timer of such a job is its time to live
         finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
+    elif status.awaited_line:  # as above
+        finalizing.end(change, status.ended("expired", change.now_ms))
     elif status.is_suspended:
         save(change, woken(change, status))
     else:
@@ -288,6 +299,9 @@ def _end_wait_begun_ahead(change: Change, status: Status) -> None:
 def _performed(change: Change, performed: Performed) -> None:
     """Store the outcome of an effect, unless the job has changed so that it no longer matters."""
     key, effect, outcome = performed
+    if isinstance(effect, Send) and isinstance(turn := effect.commands[0], c.Turn):
+        lines.turn_answered(change, key, turn, outcome)
+        return
     status = load(change, key.removeprefix(JOB))
     if status is None:
         return
@@ -380,6 +394,8 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
             return
         case c.Free():
             save(change, with_owned(status, grant=""))
+        case c.Join() | c.Leave() | c.Reclaim():
+            save(change, lines.after_answer(status, command))
         case c.MemberEnded():
             save(change, without_watcher(status, command.watcher))
         case c.Cancel():
@@ -457,6 +473,10 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Recall: starting.recall,
     c.Take: unique.take,
     c.Free: unique.free,
+    c.Join: lines.join,
+    c.Leave: lines.leave,
+    c.Reclaim: lines.reclaim,
+    c.Turn: lines.turn,
     c.Begin: running.begin,
     c.Store: running.store,
     c.Emit: running.emit,

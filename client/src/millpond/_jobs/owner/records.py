@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import NULL, TaskCall, encode
+from millpond._jobs.call import NULL, TaskCall, encode, lent_line
 from millpond._jobs.history import run_of
 from millpond._jobs.owner.change import Change, Write
 from millpond._jobs.owner.commands import Described
 from millpond._jobs.owner.effects import effects_of, message_name, owed_effects
-from millpond._jobs.ownership import Owned, Watcher
+from millpond._jobs.ownership import Owned, Ticket, Watcher
 from millpond._jobs.status import JOB, STATUS_BYTES_MAX, Status, decode_status, kept_ms, put_of
-from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
+from millpond.wire.jobs import LINE, NEVER_MS, NO_MESSAGE, Mark
 
 HEAD: Final = "steps:"
 """The prefix of the keys of the heads of histories."""
@@ -83,11 +83,11 @@ def save(change: Change, status: Status) -> Status:
         stored = decode_status(value)
         effects, _ = effects_of(change, stored)
     ttl_ms = kept_ms(status, change.now_ms) if due_ms == NEVER_MS else None
-    change.add(Write(JOB + status.call.id, value, ttl_ms, _mark_of(status, due_ms), stored, effects))
+    change.add(Write(JOB + status.call.id, value, ttl_ms, _mark_of(change, status, due_ms), stored, effects))
     return status
 
 
-def _mark_of(status: Status, due_ms: int) -> Mark | None:
+def _mark_of(change: Change, status: Status, due_ms: int) -> Mark | None:
     """Return the mark of a record. None: the owner has nothing more to do with it, and clients
     may write it.
     """
@@ -99,7 +99,9 @@ def _mark_of(status: Status, due_ms: int) -> Mark | None:
     if status.phase == "done" and due_ms == NEVER_MS:  # it is closed, since it has no effects and no edit
         return None
     waits_for_other_jobs = owned.stage == "asleep" and owned.has_groups
-    depends_on_others = owned.stage == "sent" or waits_for_other_jobs
+    line = status.awaited_line
+    waits_for_other_owner = bool(line) and not change.partition.is_local(LINE + line)
+    depends_on_others = owned.stage == "sent" or waits_for_other_jobs or waits_for_other_owner
     is_checked = depends_on_others and not status.is_final
     return Mark(True, is_checked, due_ms, status.is_tentative)
 
@@ -171,11 +173,57 @@ def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status
 
 def to_be_produced(change: Change, status: Status) -> Status:
     """Give a new token to a job that has no message. The owner produces a message with that key after the
-    commit.
+    commit. A job with an order first waits for its turn (rule J21).
     """
+    if lacks_turn(change, status):
+        return _in_line(change, status)
     token = change.new_id()
     change.tokens[JOB + status.call.id] = token
     return with_owned(status, stage="posting", token=token, wake_ms=None)
+
+
+def _line_of(status: Status) -> str:
+    """Name the line of a job with an order. While a job with the same value waits for this one, it has lent
+    its turn to a line of its descendants.
+    """
+    call = status.call
+    lender = call.lenders.get(call.order)
+    if lender is not None and any(watcher.step for watcher in owned_of(status).watchers):
+        return lent_line(call.order, lender)
+    return call.order
+
+
+def lacks_turn(change: Change, status: Status) -> bool:
+    """Whether a job must not run yet because of its order."""
+    if not status.call.order or status.is_final:
+        return False
+    ticket = owned_of(status).ticket
+    if ticket is None or ticket.line != _line_of(status):
+        return True
+    return ticket.state != "first" or ticket.home != change.partition.home
+
+
+def _in_line(change: Change, status: Status) -> Status:
+    """Let a job without a message join its line. If it has a ticket for that line, it keeps its place."""
+    line = _line_of(status)
+    ticket = owned_of(status).ticket
+    if ticket is None or ticket.line != line:
+        status = without_ticket(status)
+        ticket = Ticket(line, change.new_id())
+    return with_owned(
+        status, stage="asleep", wake_ms=None, is_refusable=False, ticket=Ticket(line, ticket.id)
+    )
+
+
+def without_ticket(status: Status) -> Status:
+    """Let a job leave its line, if it is in one."""
+    owned = status.owned
+    if owned is None or owned.ticket is None:
+        return status
+    spent = owned.ticket
+    if status.has_steps and spent.state == "first":
+        spent = replace(spent, state="lent")
+    return with_owned(status, ticket=None, spent_tickets=(*owned.spent_tickets, spent))
 
 
 def as_produced(change: Change, status: Status, place: str) -> Status:

@@ -65,6 +65,7 @@ from millpond._jobs.owner.finalizing import (
 from millpond._jobs.owner.records import (
     as_produced,
     described,
+    lacks_turn,
     load,
     owned_of,
     planned,
@@ -73,6 +74,7 @@ from millpond._jobs.owner.records import (
     to_be_produced,
     with_owned,
     without_message,
+    without_ticket,
     without_values,
     without_watcher,
     woken,
@@ -180,7 +182,9 @@ def begin(change: Change, command: Begin) -> Answer:
     if _is_new_redrive(stored, delivery):
         apply_again(change, status, "redrive", Request(delivery.id))
         stored, status = _statuses_for(change, delivery)
-        if status is None or is_undecided(status):
+        if status is None:  # it has an order, and gets a new message at its turn
+            return Unknown()
+        if is_undecided(status):
             return Later()
 
     if status.phase != "open":
@@ -193,6 +197,9 @@ def begin(change: Change, command: Begin) -> Answer:
     is_repeat = status.holder_id == delivery.id
     if not is_repeat and (final := _ended_before_start(change, status, command)):
         return _with_unread(change, end(change, final))
+    if not is_repeat and (put_back := _put_back(change, status, command)):
+        save(change, put_back)
+        return Unknown()
 
     # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
     was_graceful = owned_of(status).is_graceful
@@ -206,6 +213,29 @@ def begin(change: Change, command: Begin) -> Answer:
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
     return Admitted(stored and without_values(stored), first_page(change, status))
+
+
+def _put_back(change: Change, status: Status, command: Begin) -> Status | None:
+    """If a job has to wait in its line or in another lane, return it without this delivery's message (rules
+    J21 and J22).
+    """
+    call = status.call
+    if command.lane and command.lane != call.lane:
+        call = replace(call, lane=command.lane)
+    # A child without an order does not know its lenders, and could wait behind its own parent.
+    if command.order and not (call.order or any(watcher.step for watcher in owned_of(status).watchers)):
+        call = replace(call, order=command.order)
+    if call is not status.call:
+        check_call(call, change.value_bytes_max)
+        change.require("start", call)
+    elif not lacks_turn(change, status):
+        return None
+    # The queue counts the attempts of the next message from 1.
+    status = _without_unbegun_attempts(change, status, command)
+    earlier = command.delivery.attempt - 1
+    call = replace(call, failures=call.failures + earlier - status.unbegun_attempts)
+    status = replace(status, earlier_attempts=status.earlier_attempts + earlier, unbegun_attempts=0)
+    return to_be_produced(change, without_message(status, call, discards=False))
 
 
 def _with_unread(change: Change, status: Status) -> Answer:
@@ -486,6 +516,8 @@ def _begin_run(
     )
     call = _next_run(status.call, successor, change.now_ms)
     fresh = Status(call, is_adopted=status.is_adopted, has_steps=True, owned=owned)
+    if call.order != status.call.order:
+        fresh = without_ticket(fresh)
     save(change, planned(change, without_message(fresh, call, discards=False), call.due_ms))
 
 
@@ -509,6 +541,7 @@ def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
         notes=successor.notes,
         priority=successor.priority,
         fair=successor.fair,
+        order=successor.order or call.order,
         keep_ms=successor.keep_ms,
         expires_ms=expires_ms,
         due_ms=due_ms,

@@ -47,6 +47,7 @@ from millpond._jobs.owner.records import (
     with_owned,
     with_watcher,
     without_message,
+    without_ticket,
 )
 from millpond._jobs.owner.steps import Steps
 from millpond._jobs.owner.unique import free, has_overlapped, take
@@ -280,6 +281,8 @@ def watch(change: Change, status: Status, watcher: Watcher) -> bool:
         _start_again(change, watched, "retry", Request(change.new_id()))
         return True
     if watched is not status:
+        if watched.awaited_line:  # it must not wait behind the parent that now waits for it
+            watched = to_be_produced(change, watched)
         save(change, watched)
     return False
 
@@ -389,7 +392,7 @@ def _replaced(change: Change, status: Status, call: TaskCall, request: Request) 
     old = status.call
     change.delete(edit_key(old.id))
     call = replace(call, id=old.id, key=old.key, member=old.member, former_due_ms=old.former_due_ms)
-    held = without_message(status, call, discards=True)
+    held = without_message(without_ticket(status), call, discards=True)
     fresh = Status(held.call, "held", is_adopted=held.is_adopted, owned=held.owned)
     fresh = with_owned(fresh, edit_ms=None, trace=request.trace, baggage=request.baggage)
     return planned(change, fresh, _wake_ms(change, call, request))
@@ -579,7 +582,7 @@ def _start_again(
         has_steps=ended.has_steps,
         owned=ended.owned,
     )
-    if purpose == "redrive":  # it keeps its message
+    if purpose == "redrive" and not call.order:  # it keeps its message
         save(change, status)
         return
     owned = owned_of(ended)

@@ -212,10 +212,16 @@ class Attempts:
         )
 
     async def admit(
-        self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False
+        self,
+        delivery: Delivery,
+        lease: Lease,
+        *,
+        lacks_retries: bool = False,
+        order: str = "",
+        lane: str = "",
     ) -> Admission | None:
         """Decide whether a job's body is to run, and return what is known about the job if so. Otherwise
-        settle the message, and return None.
+        settle the message, and return None. `order` and `lane` are as in `Begin`.
         """
         call = delivery.call
         port = self._port
@@ -224,7 +230,8 @@ class Attempts:
             lease.ack()
             return None
 
-        if not lacks_retries and self._may_be_plain(call, lease):  # a read is cheaper than a command
+        needs_owner = lacks_retries or order or lane
+        if not needs_owner and self._may_be_plain(call, lease):  # a read is cheaper than a command
             status = await self._jobs.read(call.id)
             if status is None or _is_open_and_plain(status):
                 return Admission(delivery, status)
@@ -236,7 +243,7 @@ class Attempts:
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))
         asked_ms = port.now_ms()
-        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms)
+        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, order=order, lane=lane)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
             return Admission(delivery, answer.status, TimedPage(answer.page, asked_ms, port.now_ms()))

@@ -16,6 +16,7 @@ from millpond._jobs.call import Member, TaskCall, encode
 from millpond._jobs.history import Entry, JobHistory, Raised
 from millpond._jobs.ids import id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Enqueue
+from millpond._jobs.owner.finalizing import is_undecided
 from millpond._jobs.ownership import Watcher
 from millpond._jobs.status import JOB, Status, status_in
 from millpond.tasks._rules.batches import members_of
@@ -96,12 +97,19 @@ def outcome_of(done: Entry, ended: Mapping[int, Entry], *, is_overdue: bool) -> 
 
 
 async def enqueue(
-    jobs: Jobs, parent: str, entry: Entry, calls: Sequence[TaskCall], indexes: Sequence[int], *, is_new: bool
+    jobs: Jobs,
+    parent: TaskCall,
+    entry: Entry,
+    calls: Sequence[TaskCall],
+    indexes: Sequence[int],
+    *,
+    is_new: bool,
 ) -> None:
     """Enqueue the children with these indexes that do not exist, and watch those that do. `is_new`: the step
     has only just begun, so no child can exist.
     """
     batch = id_of_named_batch(entry.batch)
+    lenders = (parent.lenders | {parent.order: parent.id}) if parent.order else parent.lenders
     as_worker = Jobs(jobs.port, is_worker=True)
     for start in range(0, len(indexes), TOGETHER):
         part = indexes[start : start + TOGETHER]
@@ -113,10 +121,10 @@ async def enqueue(
         commands = []
         for at, status in zip(part, statuses, strict=True):
             member = Member(batch, at, entry.index, True, is_watched=True)
-            watcher = Watcher(parent, member, entry.name, entry.tries)
+            watcher = Watcher(parent.id, member, entry.name, entry.tries)
             if status is None:
-                call = _new_child(entry, calls, member)
-            elif status.owned is not None and watcher in status.owned.watchers:
+                call = replace(_new_child(entry, calls, member), lenders=lenders)
+            elif status.owned is not None and watcher in status.owned.watchers and not is_undecided(status):
                 continue
             else:
                 call = status.call

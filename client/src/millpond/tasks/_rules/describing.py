@@ -19,12 +19,13 @@ from millpond._jobs.status import JobInfo, Progress, Status, View, info_of, time
 from millpond.tasks._rules.awaited import with_children
 from millpond.tasks._rules.owner_client import ask, ask_all, read_history
 from millpond.tasks._rules.port import Port
-from millpond.tasks._rules.reasons import own_reason, queue_reason
+from millpond.tasks._rules.reasons import Reason, order_reason, own_reason, queue_reason
 from millpond.tasks._rules.running_steps import running_in, running_key
 from millpond.tasks._rules.step_infos import steps_of
 from millpond.tasks._unowned_format import members as legacy_members
 from millpond.tasks._unowned_format.histories import entries_of_legacy, import_history
 from millpond.wire.errors import MillpondError
+from millpond.wire.jobs import LINE
 
 SHOWN_BYTES_MAX: Final = 1000
 """If a job has over 1 MiB of steps, its description leaves out the results that are larger than this."""
@@ -62,7 +63,11 @@ async def _with_reason(port: Port, view: View, info: JobInfo) -> JobInfo:
     call = view.status.call
     if info.is_final or info.state == "running":
         return info
-    reason = own_reason(view, info, port.now_ms())
+    if line := view.status.awaited_line:
+        (stored,) = await port.get([LINE + line])
+        reason: Reason | None = order_reason(call, stored.value)
+    else:
+        reason = own_reason(view, info, port.now_ms())
     if reason is None:
         try:
             conditions = await port.queue_conditions(call.lane, call.message_key)

@@ -10,6 +10,7 @@ the same class, in `attempts` and `children`.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -131,7 +132,7 @@ class Jobs:
         - `keeps_existing`: return the job with the chosen id even if it will not do the call's work.
         """
         may_be_known = is_named or is_stored
-        if not (may_be_known or call.key):  # a plain job needs no owner
+        if not (may_be_known or call.needs_owner):  # a plain job needs no owner
             await self.send([call])
             return Enqueued(call.id, is_new=True)
         request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
@@ -163,7 +164,7 @@ class Jobs:
         enqueued: list[Enqueued] = []
         for start in range(0, len(calls), TOGETHER):
             part = calls[start : start + TOGETHER]
-            needs_owners = any(call.key or call.member or call.id in named for call in part)
+            needs_owners = any(call.needs_owner or call.member or call.id in named for call in part)
             if is_stored or needs_owners:
                 shared = self.request(is_stored=is_stored or noted_ms > 0, noted_ms=noted_ms)
                 commands = [command_for(call, shared, at) for at, call in enumerate(part)]
@@ -193,7 +194,7 @@ class Jobs:
                 commands[at] = replace(command, request=replace(command.request, found=known_jobs.pop(at)))
 
         to_send = [command for at, command in enumerate(commands) if at not in known_jobs]
-        answers = iter(await ask_all(self.port, to_send))
+        answers = iter(await self._ask_in_order(to_send))
         enqueued = []
         for at, command in enumerate(commands):
             answer: Answer
@@ -206,6 +207,23 @@ class Jobs:
                 raise id_reused(f"job {command.job!r}", answer.mismatch)
             enqueued.append(Enqueued(answer.job, answer.is_new))
         return enqueued
+
+    async def _ask_in_order(self, commands: Sequence[Enqueue]) -> list[Answer]:
+        """As `ask_all`. Owners decide the commands of one request in any order, so each request has at most
+        one job of an order value (rule J21).
+        """
+        rounds: dict[int, list[int]] = {}
+        earlier = Counter[str]()
+        for at, command in enumerate(commands):
+            order = command.call.order
+            rounds.setdefault(earlier[order], []).append(at)
+            earlier[order] += bool(order)
+        answers: dict[int, Answer] = {}
+        for positions in rounds.values():
+            answers |= zip(
+                positions, await ask_all(self.port, [commands[at] for at in positions]), strict=True
+            )
+        return [answers[at] for at in range(len(commands))]
 
     async def _plain_job_with_id(self, command: Enqueue) -> Status | None:
         """Return the plain job with a chosen id, which its owner does not know yet. Raises InvalidRequest."""

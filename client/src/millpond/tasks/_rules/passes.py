@@ -665,7 +665,7 @@ class Pass:
         if unfinished:  # also after the timeout, so that no fallback runs beside a child
             if self._latest.is_overfull:
                 raise history_too_large()
-            await children.enqueue(jobs, self._call.id, entry, calls, unfinished, is_new=is_new)
+            await children.enqueue(jobs, self._call, entry, calls, unfinished, is_new=is_new)
             if is_overdue:  # only the ends of the cancelled children wake the job now
                 entry = replace(entry, until_ms=None)
             self._wait(entry)

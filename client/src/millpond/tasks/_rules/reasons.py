@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from millpond._core.wording import counted, duration
 from millpond._jobs.backend_types import Found
 from millpond._jobs.call import Pause, TaskCall, queue_of
+from millpond._jobs.owner.lines import decode_line
 from millpond._jobs.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond.tasks._rules.port import QueueConditions
 
@@ -27,6 +28,14 @@ class Reason(NamedTuple):
 
     waits_for: WaitsFor
     why: str
+
+
+def order_reason(call: TaskCall, line: bytes | None) -> Reason:
+    """Return whom a job waits for in its line, given the line's key."""
+    first = call.id if line is None else decode_line(line).job
+    if first == call.id:
+        return Reason("turn", "It is next in its order, and about to enter its queue.")
+    return Reason("order", f"It waits for job {first}, and for any other earlier job with its order value.")
 
 
 def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:

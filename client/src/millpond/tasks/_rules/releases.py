@@ -13,16 +13,24 @@ from typing import Final
 from msgspec import Struct, json, structs
 
 from millpond._jobs.backend_types import Put, Stored
-from millpond._jobs.call import TaskInfo, encode
+from millpond._jobs.call import TaskInfo, encode, lane_of
 from millpond._jobs.ids import GRACEFUL
 from millpond._jobs.owner.commands import Declare
-from millpond.tasks._rules.deploys import BEAT_MS, DEPLOYS_KEY, STORES_STARTS, UNHEARD_MS, Deploys, first_name
+from millpond.tasks._rules.deploys import (
+    BEAT_MS,
+    DEPLOYS_KEY,
+    GONE_MS,
+    STORES_STARTS,
+    UNHEARD_MS,
+    Deploys,
+    first_name,
+)
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import ask_all
 from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts, update
 from millpond.tasks._rules.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond.tasks._rules.ticks import MISSED_MS, key_of_ticks, make_up, repeat
-from millpond.wire.errors import Forbidden, MillpondError, UnknownTask
+from millpond.wire.errors import Forbidden, InvalidConfig, MillpondError, UnknownTask
 
 DECLARE_INTERVAL_MS: Final = 5000
 """How often a worker calls `declare`."""
@@ -99,6 +107,7 @@ class Declarer:
             self._name_release([*wanted, *earlier.current])
         name = self._release
         if is_start:  # others read this worker's tasks as soon as they see its release
+            await self._check_locks(_decode_deploys(stored.value or b"{}"))
             await self._store_own_tasks()
 
         def decide(value: bytes | None) -> bytes | None:
@@ -123,6 +132,23 @@ class Declarer:
             await self._publish_tasks()
             await self._apply(known)
         self._has_declared = True
+
+    async def _check_locks(self, known: Deploys) -> None:
+        """Raise InvalidConfig while a living release keeps the lock of one of these tasks in another lane
+        (rule J22). The error is retriable, so the worker starts once that release has stopped.
+        """
+        locked = {name: task for task in self._tasks if task.has_lock for name in (task.name, *task.aliases)}
+        if not locked:
+            return
+        gone_ms = self._port.now_ms() - GONE_MS
+        living = [
+            name for name, it in known.releases.items() if max(it.speakers.values(), default=0) > gone_ms
+        ]
+        for stored in await self._port.get([f"{_TASKS}:{name}" for name in living]):
+            for other in _tasks_in(stored):
+                for name in locked.keys() & {other.name, *other.aliases}:
+                    if other.has_lock is not False and lane_of(other) != lane_of(locked[name]):
+                        raise _split_lock(locked[name])
 
     def _name_release(self, schedules: list[str]) -> None:
         """Choose the name of this worker's release, from its code and its queues. Queues without tasks or
@@ -253,6 +279,17 @@ class Declarer:
             await ask_all(self._port, [Declare(owner, names) for owner in await self._port.owners()])
         except MillpondError as error:  # this release declares again anyway
             self._warn(f"graceful_cancel may not cover the jobs that have begun without it yet: {error}")
+
+
+def _split_lock(task: TaskInfo) -> InvalidConfig:
+    reason = (
+        f"running workers have {task.name} with another queue, global rate or name, so its limit of 1 would"
+        " not be one lock. Stop those workers, or first replace the limit with order=, which holds across"
+        " such changes"
+    )
+    error = InvalidConfig(key="limit", reason=reason)
+    error.retriable = True
+    return error
 
 
 def _tasks_in(stored: Stored) -> list[Declaration]:

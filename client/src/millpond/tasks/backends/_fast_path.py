@@ -52,7 +52,7 @@ class FastPath:
         topic = self.lanes.get((call.lane, call.priority))
         if topic is None:
             return None
-        if call.key or call.due_ms is not None:  # such a job needs its owner
+        if call.needs_owner or call.due_ms is not None:  # such a job needs its owner
             return None
         value = encode(call)
         headers = headers_of(headers_for(value, current_trace()))

@@ -22,7 +22,7 @@ from millpond._core.admin.scans import Cursor, Scan
 from millpond._core.producer.accumulator import Preferred
 from millpond._jobs.backend_types import ABSENT, Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.ids import STATE_PARTITIONS
-from millpond._jobs.owner.commands import Refused, decode_answer
+from millpond._jobs.owner.commands import Refused, decode_answer, decode_client_command
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._jobs.status import JOB
 from millpond._tracing.current import current_trace
@@ -59,7 +59,9 @@ from millpond.wire.errors import (
     PartialDelivery,
     UnknownGroup,
     UnknownTopic,
+    UnsupportedFormat,
 )
+from millpond.wire.feature_levels import ORDERED_JOBS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
@@ -449,6 +451,10 @@ class ClusterPort(RealPort):
         command because a lane's topic is missing, this creates the topic, and asks again.
         """
         connection = self._client.connection
+        if connection.view.feature_level < ORDERED_JOBS_LEVEL and any(_has_order(it) for _, it in commands):
+            await catch_up(connection, connection.deadline(None))
+            if connection.view.feature_level < ORDERED_JOBS_LEVEL:  # an older owner would ignore the order
+                raise UnsupportedFormat(what="a task's order=, until the upgrade of the brokers is final")
         if self._sizes.is_raised:
             await self._allow(command for _, command in commands)
         for lane in list(self._half_made):
@@ -558,6 +564,15 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
         for partition, settled in answers.items()
         for offset, never_ran in settled.items()
     }
+
+
+def _has_order(encoded: bytes) -> bool:
+    """Whether a command gives a job an order."""
+    if b'"order":' not in encoded:  # other commands need not be decoded
+        return False
+    command = decode_client_command(encoded)
+    call = getattr(command, "call", None) or getattr(command, "successor", command)
+    return bool(getattr(call, "order", ""))
 
 
 def _unknown_topic_in(answer: bytes) -> str | None:

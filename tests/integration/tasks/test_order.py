@@ -1,0 +1,216 @@
+"""Jobs with an `order` (rule J21), and a limit of 1 as a lock (rule J22)."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import closing
+
+import pytest
+
+from millpond.errors import InvalidConfig, UnsupportedFormat
+from millpond.tasks import App, JobFailed, TaskAdmin, current
+from millpond.tasks.task import Task
+from millpond.testing import LocalCluster
+from millpond.wire.feature_levels import PREVIOUS_LEVEL
+from millpond_broker.config import HOLD_VARIABLE
+from tests.support.waiting import WAIT_SECONDS as WAIT
+
+
+@pytest.mark.everyday
+def test_a_value_keeps_its_order_through_retries_sleeps_batches_and_tasks(world):
+    ran = []
+
+    @world.app.task(order="{customer}", retries=[0.2], rate=1000, fair="{customer}")
+    def send(customer: str, number: int) -> None:
+        if number == 0 and current().attempt == 1:
+            raise OSError("503")
+        if number == 1:
+            current().sleep("nap", 0.2)
+        ran.append((customer, number))
+
+    @world.app.task(order="{name}", queue="other", priority="high")
+    def close(name: str) -> None:
+        ran.append((name, 6))
+
+    send.enqueue("ann", 0)
+    send.enqueue_many([(customer, number) for number in range(1, 6) for customer in ("ann", "bob")])
+    last = [close.enqueue("ann"), close.enqueue("bob")]
+    world.start()
+    for job in last:
+        job.result(WAIT)
+    assert [number for customer, number in ran if customer == "ann"] == [0, 1, 2, 3, 4, 5, 6]
+    assert [number for customer, number in ran if customer == "bob"] == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_job_that_ends_without_a_result_frees_its_value_and_its_retry_goes_last(world):
+    ran = []
+
+    @world.app.task(order="all", retries=0)
+    def act(what: str) -> None:
+        if what == "fail" and current().attempt == 1:
+            raise ValueError(what)
+        if what == "wait":
+            current().wait("go")
+        ran.append(what)
+
+    failed, first, cancelled = act.enqueue("fail"), act.enqueue("wait"), act.enqueue("cancel")
+    brief, delayed = act.using(ttl=0.1).enqueue("expire"), act.using(delay=86_400).enqueue("delay")
+    last = act.enqueue("last")
+    world.start()
+    world.until(lambda: first.info().waits_for == "signal")
+    assert (last.info().state, last.info().waits_for) == ("scheduled", "order")
+    assert first.id in last.info().why
+    assert cancelled.cancel() == "cancelled"
+    world.until_state(brief, "expired")
+    failed.retry()
+    first.signal("go")
+    failed.result(WAIT)
+    assert (ran, delayed.info().waits_for) == (["wait", "last", "fail"], "time")
+
+
+def test_descendants_with_the_same_value_run_within_their_ancestors_turn(world):
+    ran = []
+
+    @world.app.task(order="{account}")
+    def post(account: str, text: str) -> None:
+        ran.append(text)
+
+    @world.app.task
+    def between(account: str) -> None:
+        current().call_many("posts", [post.later(account, text) for text in "abc"])
+
+    @world.app.task(order="{account}")
+    def transfer(account: str) -> None:
+        current().call("direct", post.later(account, "first"))
+        current().call("indirect", between.later(account))
+
+    transfer.enqueue("ann")
+    last = post.enqueue("ann", "last")
+    world.start()
+    last.result(WAIT)
+    assert ran == ["first", "a", "b", "c", "last"]
+
+
+def test_a_cancelled_parent_keeps_its_value_until_its_child_has_stopped(millpond_tasks):
+    app = App("bank")
+
+    @app.task(order="all")
+    def child() -> None:
+        try:
+            current().wait("never")
+        finally:
+            if undoes:
+                with current().undoing():
+                    current().wait("undone")
+
+    @app.task(order="all", graceful_cancel=False)
+    def parent() -> None:
+        current().call("child", child.later())
+
+    undoes = []
+    job, last = parent.enqueue(), app.task(name="last", order="all")(lambda: None).enqueue()
+    millpond_tasks.drain()
+    (called,) = job.info().children
+    undoes.append(True)
+    assert job.cancel() == "cancelled"
+    millpond_tasks.drain()
+    assert last.info().waits_for == "order"
+    app.job(called.id).signal("undone")
+    last.result()
+
+
+def test_jobs_from_before_the_order_run_one_at_a_time(world):
+    def hold(customer: str) -> None:
+        current().wait("go")
+
+    jobs = [Task(world.app, hold, {}).enqueue("ann") for _ in range(2)]
+    world.app.task(order="{customer}")(hold)
+    world.start()
+    world.until(lambda: {job.info().waits_for for job in jobs} == {"signal", "order"})
+    for job in jobs:
+        job.signal("go")
+    assert [(job.result(WAIT), job.info().attempts) for job in jobs] == [(None, 1)] * 2
+
+
+async def test_a_caller_without_the_code_joins_the_same_line(millpond_cluster, name):
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap)) as app:
+
+        @app.task(name="send", order="customer {number}")
+        def send(number: float) -> None: ...
+
+        async with app.running():
+            pass
+        first = await send.aenqueue(7.0)
+        async with millpond_cluster.client() as client, TaskAdmin(client, name) as tasks:
+            second, other = [await tasks.enqueue("send", {"number": number}) for number in (7, 8)]
+            assert first.id in (await tasks.info(second.id)).why
+            assert (await tasks.info(other.id)).waits_for != "order"
+
+
+async def test_a_burst_worker_runs_a_whole_line(real):
+    task = real.app.task(name="quick", order="all")(lambda: None)
+    batch = await task.aenqueue_many([()] * 60)
+    async with real.app.running(burst=True) as worker:
+        await asyncio.wait_for(worker.wait(), WAIT)
+    assert (await batch.jobs[-1].ainfo()).state == "done"
+
+
+async def test_an_order_is_rejected_until_the_upgrade_is_final(monkeypatch, name):
+    monkeypatch.setenv(HOLD_VARIABLE, str(PREVIOUS_LEVEL))
+    async with LocalCluster(brokers=1) as cluster:
+        with closing(App(name, bootstrap=cluster.bootstrap)) as app:
+            await app.task(name="buy", unique=True)(lambda order: None).aenqueue("has no order=")
+            with pytest.raises(UnsupportedFormat, match="order="):
+                await app.task(name="send", order="all")(lambda: None).aenqueue()
+
+
+# --- a limit of 1 ---------------------------------------------------------------------------------------
+
+
+def test_a_job_fails_instead_of_releasing_its_lock_for_a_wait(world):
+    @world.app.task(limit=(1, "{account}"))
+    def withdraw(account: str) -> None:
+        current().wait("approved")
+
+    job = withdraw.enqueue("ann")
+    world.start()
+    with pytest.raises(JobFailed, match="order=") as failed:
+        job.result(WAIT)
+    assert failed.value.type == InvalidConfig.__name__
+
+
+@pytest.mark.parametrize("change", [{"rate": 1000}, {"queue": "other"}])
+def test_a_lock_covers_the_jobs_from_before_a_deploy(real, change):
+    lock, may_end = threading.Lock(), threading.Event()
+
+    def post(account: str) -> bool:
+        is_alone = lock.acquire(blocking=False)
+        may_end.wait(WAIT)
+        if is_alone:
+            lock.release()
+        return is_alone
+
+    earlier = Task(real.app, post, {"limit": (1, "{account}")}).enqueue("ann")
+    task = real.app.task(limit=(1, "{account}"), **change)(post)
+    later = task.enqueue("ann")
+    real.start()
+    real.until(lambda: {job.info().waits_for for job in (earlier, later)} == {None, "limit"})
+    may_end.set()
+    assert [job.result(WAIT) for job in (earlier, later)] == [True, True]
+
+
+async def test_a_release_that_moves_a_lock_waits_for_the_workers_of_the_previous_one(millpond_cluster, name):
+    def post() -> None: ...
+
+    with (
+        closing(App(name, bootstrap=millpond_cluster.bootstrap)) as old,
+        closing(App(name, bootstrap=millpond_cluster.bootstrap)) as new,
+    ):
+        old.task(limit=1)(post)
+        task = new.task(limit=1, rate=100)(post)
+        async with old.running() as previous, new.running() as worker:
+            (trouble,) = worker.troubles()
+            assert "order=" in trouble
+            previous.stop()
+            await (await task.aenqueue()).aresult(WAIT)
