@@ -147,6 +147,13 @@ class _Outbox(Outbox):
                 connection.execute(table.update().where(column.id.in_(ids)).values(due_ms=until_ms))
         return rows
 
+    def peek(self, after_id: int, limit: int) -> list[Row]:
+        column = self.table.c
+        rows = sa.select(column.id, column.job, column.failures)
+        rows = rows.where(column.app == self.app.name, column.id > after_id).order_by(column.id).limit(limit)
+        with self._engine.begin() as connection:
+            return [Row(*row) for row in connection.execute(rows)]
+
     def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
         table = self.table
         with self._engine.begin() as connection:

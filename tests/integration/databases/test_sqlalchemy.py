@@ -259,3 +259,14 @@ def test_rows_that_a_routing_session_has_flushed_to_another_database_count(shop,
         session.expunge_all()
         with pytest.raises(InvalidConfig, match=r"session\.connection"):
             shop.note.using(outbox=session).enqueue("refused")
+
+
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
+def test_a_row_with_an_order_does_not_overtake_one_that_another_relay_has_taken(shop, millpond_cluster):
+    ordered = shop.app.task(name="ordered", order="all")(shop.note.function)
+    with shop.engine.begin() as connection:
+        *_, last = [ordered.using(outbox=connection).enqueue(text) for text in "abc"]
+    assert len(shop.app.outboxes[0].take(0, 1 << 62, 2)) == 2
+    with working(shop.app):
+        last.result(WAIT_SECONDS)
+    assert shop.ran == ["a", "b", "c"]

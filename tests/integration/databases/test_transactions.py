@@ -8,7 +8,7 @@ from asgiref.sync import async_to_sync
 from django.db import connection, connections, transaction
 
 from millpond.errors import InvalidConfig
-from millpond.tasks import InvalidArguments, Prepared, UnknownJob
+from millpond.tasks import InvalidArguments, Prepared, Task, UnknownJob
 from tests.integration.databases import project  # noqa: F401 - it sets Django up
 from tests.integration.databases.shop.models import notes
 from tests.integration.databases.shop.tasks import app, count_notes, note, note_once
@@ -147,3 +147,17 @@ def test_what_could_not_be_followed_is_refused(options, words):
 def test_a_continuation_cannot_have_a_transaction_of_its_own(following):
     with pytest.raises(InvalidConfig, match="for the calls that enqueue"):
         count_notes.using(**following).later()
+
+
+def test_a_commit_sends_a_job_with_an_order_only_if_no_earlier_row_has_its_value(millpond_tasks):
+    ordered = Task(app, note.function, {"order": "all"})
+    (outbox,) = (it for it in app.outboxes if it.alias == "default")
+    with transaction.atomic():
+        ordered.enqueue("first")
+        ordered.enqueue("second")
+    assert outbox.peek(0, 9) == []
+    with transaction.atomic():
+        ordered.using(outbox=connection).enqueue("for the relay")
+        ordered.enqueue("last")
+    assert len(outbox.peek(0, 9)) == 2
+    assert millpond_tasks.enqueued(note) == [call(it) for it in ("first", "second", "for the relay", "last")]

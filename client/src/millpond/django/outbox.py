@@ -62,6 +62,10 @@ class DjangoOutbox(Outbox):
                 self._table.filter(id__in=ids).update(due_ms=until_ms)
         return rows
 
+    def peek(self, after_id: int, limit: int) -> list[Row]:
+        rows = self._rows.filter(id__gt=after_id).order_by("id")[:limit]
+        return [Row(row.id, bytes(row.job), row.failures) for row in rows]
+
     def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
         with self._transaction():
             for ids in for_statements(sent, is_mysql=self._is_mysql):

@@ -20,6 +20,7 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from millpond.tasks import App, Prepared, Task, session
 from millpond.tasks._databases import is_in_test_case, is_in_transaction
 from millpond.tasks.deferral import Deferred
+from millpond.tasks.outbox import ROWS_MAX, order_in
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 
 PAUSE_SECONDS: Final = 30.0
@@ -137,6 +138,8 @@ class InOutbox:
         if time.monotonic() < _paused_until.get(app, 0.0):
             return
         try:
+            if self._may_overtake(jobs):
+                return
             jobs.send(is_stored=True)
             self.outbox.settle(rows, ())
         except (MillpondError, DatabaseError) as error:
@@ -145,6 +148,16 @@ class InOutbox:
             logging.getLogger("millpond").warning(
                 "job %s stays in the outbox: %s", jobs.prepared[0].id, error
             )
+
+    def _may_overtake(self, jobs: Deferred) -> bool:
+        """Whether the outbox may have an earlier row with the order value of one of these jobs (rule J21)."""
+        orders = {job.call.order for job in jobs.prepared if job.call.order}
+        if not orders:
+            return False
+        own = bytes(jobs.prepared[0])
+        rows = self.outbox.peek(0, ROWS_MAX)
+        first = next((row for row in rows if order_in(row) in orders), None)
+        return first is None or first.job != own
 
     def find(self, job_id: str) -> Prepared | None:
         """Return the job with this id if it is still in the outbox."""

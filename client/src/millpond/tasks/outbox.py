@@ -92,6 +92,10 @@ class Outbox(ABC):
         """Return rows that are due, by due time and id, and make them due at `until_ms`."""
 
     @abstractmethod
+    def peek(self, after_id: int, limit: int) -> list[Row]:
+        """Return the rows after this one by id, whether or not they are due, and leave them as they are."""
+
+    @abstractmethod
     def settle(self, sent: Sequence[int], postponed: Sequence[Postponed]) -> None:
         """Delete the rows with these ids, and update the others."""
 
@@ -154,6 +158,7 @@ class _Relay:
     async def _send(self, rows: list[Row]) -> None:
         """Send a batch of rows, and then delete or postpone each."""
         app = self._outbox.app
+        rows = await self._with_earlier(rows)
         try:
             failures = await app.session.acall(partial(send_rows, app, rows))
         except MillpondError as error:  # it could not connect
@@ -167,6 +172,23 @@ class _Relay:
                 template = "row %d of the outbox of app %s in %s cannot be sent, and stays there: %s"
                 _log.error(template, row.id, app.name, self._outbox.name, reason_of(failure))
         await self._in_database(partial(settle_rows, self._outbox, rows, failures))
+
+    async def _with_earlier(self, taken: list[Row]) -> list[Row]:
+        """Add the earlier rows with the same order values, which may be postponed or with another relay, and
+        sort the rows with an order by id (rule J21). Sending a row twice is harmless. A taken row that finds
+        no room here is taken again later.
+        """
+        orders = {row.id: order for row in taken if (order := order_in(row))}
+        values = set(orders.values())
+        ordered: list[Row] = []
+        after_id = 0
+        while after_id < max(orders, default=0) and len(ordered) < BATCHES_MAX * ROWS_MAX:
+            page = await self._in_database(partial(self._outbox.peek, after_id, ROWS_MAX))
+            if not page:
+                break
+            ordered += [row for row in page if row.id <= max(orders) and order_in(row) in values]
+            after_id = page[-1].id
+        return [row for row in taken if row.id not in orders] + ordered
 
     async def _in_database(self, work: Callable[[], T]) -> T | None:
         """Call the database. After an error, close the connection, and return None."""
@@ -192,11 +214,19 @@ class _Relay:
                 await self._call(self._outbox.close)
 
 
+def order_in(row: Row) -> str:
+    """Return the order value of a row's job. It is empty if the job has none, or cannot be read."""
+    if b'"order":' in bytes(row.job):  # other rows need not be decoded
+        with suppress(ValueError, RecursionError):
+            return Prepared.from_bytes(row.job).call.order
+    return ""
+
+
 async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exception]:
     """Send the jobs of rows, and return the error of each row that has failed.
 
-    Jobs with the same key or id can replace each other, so they are sent in their order. All others are sent
-    side by side.
+    Jobs with the same key or id can replace each other, so they are sent in their order, as are those with
+    the same order value. All others are sent side by side.
     """
     failures: dict[Row, Exception] = {}
     sequences: dict[str, list[tuple[Row, Prepared]]] = {}
@@ -206,7 +236,7 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
         except (ValueError, RecursionError) as error:
             failures[row] = error
         else:
-            sequences.setdefault(job.call.key or job.id, []).append((row, job))
+            sequences.setdefault(job.call.order or job.call.key or job.id, []).append((row, job))
 
     async def send(sequence: list[tuple[Row, Prepared]]) -> None:
         for index, (row, job) in enumerate(sequence):
