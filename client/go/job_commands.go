@@ -34,8 +34,10 @@ func (t *Tasks) enqueueOwned(ctx context.Context, call jobCall, s sending) (*Job
 		if isPlain {
 			return t.Job(call.ID), nil
 		}
+	} else if call.Key != "" {
+		call.ID = t.besideKey(call.ID, "unique:"+call.Key)
 	} else {
-		call.ID = t.besideKey(call.ID, call.Key)
+		call.ID = t.besideKey(call.ID, "order:"+call.Order)
 	}
 	enqueue := command{
 		Command: "enqueue", Job: call.ID, Call: must(encodeJSON(call)),
@@ -64,7 +66,7 @@ func isSameJSON(first, second json.RawMessage) bool {
 	return json.Unmarshal(first, &a) == nil && json.Unmarshal(second, &b) == nil && reflect.DeepEqual(a, b)
 }
 
-// besideKey changes the end of a new id so that the job has the same owner as its unique key, who then
+// besideKey changes the end of a new id so that the job has the same owner as its key or line, who then
 // decides both in one write. Any other id works too.
 func (t *Tasks) besideKey(id, key string) string {
 	state := t.producer.client.view.Load().topics[t.prefix+"state"]
@@ -76,7 +78,7 @@ func (t *Tasks) besideKey(id, key string) string {
 		number, _ := partitionFor(state.Config["key_hash"], []byte(key), len(state.Partitions))
 		return number
 	}
-	wanted := partitionOf("unique:" + key)
+	wanted := partitionOf(key)
 	for end := range 256 {
 		if placed := fmt.Sprintf("%s%02x", id[:len(id)-2], end); partitionOf("job:"+placed) == wanted {
 			return placed

@@ -53,16 +53,73 @@ func keyOf(name, template string, values map[string]any) (string, error) {
 		if field[1] == "" {
 			continue // an escaped brace
 		}
-		var value any = values
-		for name := range strings.SplitSeq(field[1], ".") {
-			object, _ := value.(map[string]any)
-			var has bool
-			if value, has = object[name]; !has {
-				return "", fmt.Errorf("the arguments lack %q of the template %q", field[1], template)
-			}
+		value, err := valueAt(field[1], template, values)
+		if err != nil {
+			return "", err
 		}
 		parts = append(parts, value)
 	}
+	return digestOfParts(parts)
+}
+
+// orderKey returns the digest of a template with its values filled in, as order_of in _jobs/call.py does.
+func orderKey(template string, values map[string]any) (string, error) {
+	var text bytes.Buffer
+	end := 0
+	for _, at := range templateField.FindAllStringSubmatchIndex(template, -1) {
+		text.WriteString(template[end:at[0]])
+		end = at[1]
+		if at[2] < 0 { // an escaped brace
+			text.WriteByte(template[at[0]])
+			continue
+		}
+		value, err := valueAt(template[at[2]:at[3]], template, values)
+		if err != nil {
+			return "", err
+		}
+		if plain, isString := value.(string); isString {
+			text.WriteString(plain)
+		} else if err := spell(&text, withoutWholeFloats(value)); err != nil {
+			return "", err
+		}
+	}
+	return digestOfParts([]any{text.String() + template[end:]})
+}
+
+// withoutWholeFloats turns each number such as 2.0 into an integer, so that both are one order value.
+func withoutWholeFloats(value any) any {
+	switch value := value.(type) {
+	case json.Number:
+		number, err := value.Float64()
+		if err == nil && number == math.Trunc(number) && strings.ContainsAny(string(value), ".eE") {
+			return json.Number(strconv.FormatFloat(number, 'f', 0, 64))
+		}
+	case []any:
+		for index, item := range value {
+			value[index] = withoutWholeFloats(item)
+		}
+	case map[string]any:
+		for name, item := range value {
+			value[name] = withoutWholeFloats(item)
+		}
+	}
+	return value
+}
+
+// valueAt returns the value that a field of a template, such as "order.customer", names.
+func valueAt(field, template string, values map[string]any) (any, error) {
+	var value any = values
+	for name := range strings.SplitSeq(field, ".") {
+		object, _ := value.(map[string]any)
+		var has bool
+		if value, has = object[name]; !has {
+			return nil, fmt.Errorf("the arguments lack %q of the template %q", field, template)
+		}
+	}
+	return value, nil
+}
+
+func digestOfParts(parts []any) (string, error) {
 	var spelled bytes.Buffer
 	if err := spell(&spelled, parts); err != nil {
 		return "", err

@@ -297,6 +297,11 @@ func TestAKeyIsRefusedIfPythonMayHaveAnother(t *testing.T) {
 	}
 }
 
+func TestAnOrderValueHasTheDigestThatPythonGivesIt(t *testing.T) {
+	values := decodeObject([]byte(`{"c":{"id":"é\""},"n":2.0,"rest":[null,true,1.5,{"b":1,"a":3.0}]}`))
+	equal(t, must(orderKey("{{c}}-{c.id}/{n}:{rest}", values)), "e69046e7021338df3bb0ae434baba3e9")
+}
+
 func TestASchemaOfALaterFormLeavesTheCheckToTheWorker(t *testing.T) {
 	var task taskInfo
 	must(0, json.Unmarshal([]byte(`{"parameters": [{"name": "a"}],

@@ -29,6 +29,9 @@ const (
 	declaredFor      = 5 * time.Second           // how long the list of tasks is used without asking again
 )
 
+// orderedJobsLevel is the feature level from which job owners keep an order.
+const orderedJobsLevel = 27
+
 var notInLane = regexp.MustCompile(`[^A-Za-z0-9_-]`)
 
 // Tasks enqueues and finds the jobs of a Python app. All goroutines may share it.
@@ -53,6 +56,7 @@ type taskInfo struct {
 	Keep         float64
 	Rate         *float64
 	Unique, Fair *string
+	Order        *string
 	Schemas      []declaredSchema
 }
 
@@ -73,6 +77,7 @@ type jobCall struct {
 	IsDebounced bool            `json:"is_debounced,omitempty"`
 	IsStrict    bool            `json:"is_strict,omitempty"`
 	Fair        string          `json:"fair,omitempty"`
+	Order       string          `json:"order,omitempty"`
 	Aliases     []string        `json:"aliases"` // of the task that started the job; nil if unknown
 
 	// Only Python sets these.
@@ -133,7 +138,11 @@ func (t *Tasks) Enqueue(
 	if err != nil {
 		return nil, err
 	}
-	if s.jobID != nil || call.Key != "" {
+	if call.Order != "" && t.producer.client.view.Load().featureLevel < orderedJobsLevel {
+		const reason = "task %s has an order, which needs the upgrade of the brokers to be final"
+		return nil, errorf(ErrUnsupportedFormat, reason, call.Task).withOutcome(false)
+	}
+	if s.jobID != nil || call.Key != "" || call.Order != "" {
 		return t.enqueueOwned(ctx, call, s)
 	}
 	return t.enqueuePlain(ctx, call, s)
@@ -300,6 +309,11 @@ func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
 	if t.Fair != nil {
 		if call.Fair, err = fairKey(*t.Fair, t.withDefaults(decodeObject(encoded))); err != nil {
 			return jobCall{}, err
+		}
+	}
+	if t.Order != nil {
+		if call.Order, err = orderKey(*t.Order, t.withDefaults(decodeObject(encoded))); err != nil {
+			return jobCall{}, errorf(ErrInvalidArguments, "task %s gets no order value", t.Name).because(err)
 		}
 	}
 	switch {
