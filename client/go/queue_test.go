@@ -125,6 +125,28 @@ func TestAnOrderedQueueStaysInOrderThroughFailures(t *testing.T) {
 	s.ok(stop())
 }
 
+func TestAHandlerPastItsTimeLimitKeepsItsKeyButNoOther(t *testing.T) {
+	s := newScene(t, Topic{Partitions: 1})
+	s.python(
+		"client.admin.alter_queue(topic, topic, order='key')",
+		"client.producer().send_many(topic, [b'a1', b'a2', b'b1'], keys=[b'a', b'a', b'b'])",
+	)
+	seen, mayReturn := make(chan string, 4), make(chan struct{})
+	stop := s.work(func(_ context.Context, m *Message) error {
+		if m.Offset == 0 && m.Attempt == 1 {
+			<-mayReturn
+		}
+		seen <- string(m.Value)
+		return nil
+	}, TimeLimit(50*time.Millisecond), Retries(time.Millisecond))
+	equal(t, next(s, seen), "b1")
+	close(mayReturn)
+	for _, value := range []string{"a1", "a1", "a2"} {
+		equal(t, next(s, seen), value)
+	}
+	s.ok(stop())
+}
+
 func TestDelayedMessagesComeWithTheirPriorityAndExpiredOnesDoNot(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	s.ok(

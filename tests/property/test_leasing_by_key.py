@@ -42,7 +42,7 @@ def successors_stay_with_a_worker_that_takes_no_recalls(_self, _offsets):
 
 @pytest.mark.planted
 @pytest.mark.parametrize(
-    ("owner", "name", "instead", "named"),
+    "bug",
     [
         (ByKey, "_may_follow", any_worker_gets_successors, "before|beside"),
         (ByKey, "_returning", successors_follow_a_failure_that_is_not_stored, "before|never settled"),
@@ -53,9 +53,10 @@ def successors_stay_with_a_worker_that_takes_no_recalls(_self, _offsets):
             "never",
         ),
     ],
-    ids=lambda it: it if isinstance(it, str) and "|" not in it else "",
+    ids=lambda bug: bug[2].__name__,
 )
-def test_a_planted_bug_is_found_by_name(owner, name, instead, named, monkeypatch, begin_search):
+def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
+    owner, name, instead, named = bug
     monkeypatch.setattr(owner, name, instead)
     begin_search()
     with pytest.raises(Violation, match=named):

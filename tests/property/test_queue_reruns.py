@@ -51,7 +51,7 @@ def test_retry_now_reaches_every_priority_and_spares_messages_that_never_failed(
     play(scenario, brokers=1, voters=1)
 
 
-def test_an_ordered_queue_is_retried_once_its_workers_have_stopped():
+def test_an_ordered_queue_is_retried_while_its_workers_run():
     async def scenario(_world, client):
         await client.admin.create_topic("jobs", partitions=1)
         await client.admin.alter_queue("jobs", "g", order="strict")
@@ -60,10 +60,11 @@ def test_an_ordered_queue_is_retried_once_its_workers_have_stopped():
         async with client.worker("jobs", group="g") as worker:
             (first,) = await worker.poll(max_messages=1, timeout=10)
             await first.nack(HOUR)
-            with pytest.raises(InvalidRequest, match="stop them, retry"):
-                await client.admin.retry_now("jobs", "g")
-        assert await client.admin.retry_now("jobs", "g") == 1
-        assert await drain(client) == [b"1", b"2"]
+            assert await client.admin.retry_now("jobs", "g") == 1
+            for value in (b"1", b"2"):
+                (message,) = await worker.poll(max_messages=1, timeout=10)
+                assert message.value == value
+                await message.ack()
 
     play(scenario, brokers=1, voters=1)
 

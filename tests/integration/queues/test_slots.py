@@ -57,7 +57,7 @@ async def test_a_handler_in_a_process_takes_slots(client, name, tmp_path):
     assert len(list(tmp_path.glob("done-*"))) == 4
 
 
-async def test_a_second_key_and_a_queue_with_an_order_are_refused(client, name):
+async def test_a_second_key_is_refused(client, name):
     await client.admin.create_topic(name, partitions=1)
     async with client.producer() as producer:
         await producer.send(name, b"v")
@@ -67,9 +67,6 @@ async def test_a_second_key_and_a_queue_with_an_order_are_refused(client, name):
         assert message.take_slot(1, "a")
         with pytest.raises(InvalidRequest, match="only one"):
             message.take_slot(1, "b")
-    async with client.worker(name, group=f"{name}2", order="key") as worker:
-        with pytest.raises(InvalidRequest, match="with an order"):
-            (await anext(worker)).take_slot(1, "a")
 
 
 async def test_a_token_is_refused_after_a_slot_and_before_an_upgrade(client, name, monkeypatch):

@@ -236,3 +236,23 @@ async def test_a_signal_lets_handlers_finish(
         assert output == b"done\n"
         assert b"KeyboardInterrupt" in errors
     assert await left(client, millpond_topic, 1) == [(b"1", 1)]
+
+
+async def test_a_thread_past_its_time_limit_keeps_its_key_until_it_returns(client, name):
+    await client.admin.create_topic(name, partitions=1)
+    stored, may_return = [], threading.Event()
+
+    def store(message):
+        if (message.value, message.attempt) == (b"active", 1):
+            may_return.wait(60)
+        stored.append(message.value)
+
+    async with client.producer() as producer:
+        await producer.send_many(name, [b"active", b"closed", b"other"], keys=[b"acme", b"acme", b"zenith"])
+    options = {"order": "key", "concurrency": 1, "time_limit": 0.2, "retries": [0.01], "stop": "end"}
+    async with client.worker(name, group=name, **options) as worker:
+        running = asyncio.create_task(worker.run(store))
+        await until(lambda: b"other" in stored)
+        may_return.set()
+        await running
+    assert stored == [b"other", b"active", b"active", b"closed"]

@@ -167,8 +167,8 @@ MESSAGES: Final[Mapping[str, str]] = {
     "dead_letter_waits": "A dead letter could not be written to the dead-letter topic yet.",
     "idempotency_window_short": "A topic is evicting idempotency keys early, so a late retry may be stored"
     " twice.",
-    "keys_unreadable": "A queue cannot decode a batch, so it delivers those messages without applying key"
-    " ordering or filters.",
+    "keys_unreadable": "A queue cannot decode a batch, so it applies no filter to those messages, and an"
+    " order by key becomes strict.",
     "member_stuck": "A consumer group member has unread records, but is not making progress.",
     "messages_cut": "Messages were deleted from a partition before this queue had finished them.",
     "messages_lost": "A queue is skipping messages whose records were lost.",

@@ -30,8 +30,8 @@ type Order int32
 
 const (
 	Order_ORDER_NONE Order = 0
-	// A partition goes to one worker at a time, which receives its messages in offset order. The worker does
-	// not start a message until all earlier messages with the same key are settled.
+	// One worker at a time has the messages of a key, and receives them in offset order. It does not start a
+	// message until all earlier messages with the same key are settled.
 	Order_ORDER_KEY Order = 1
 	// Like ORDER_KEY, but as if all messages in a partition had the same key.
 	Order_ORDER_STRICT Order = 2
@@ -334,18 +334,22 @@ type Worker struct {
 	Order   Order        `protobuf:"varint,5,opt,name=order,proto3,enum=millpond.v1.Order" json:"order,omitempty"`
 	// Messages per second, for all workers of the group combined. 0: the group's setting.
 	Rate float64 `protobuf:"fixed64,6,opt,name=rate,proto3" json:"rate,omitempty"`
-	// The worker honors `LeasedMessages.order` in each lease, so that it can follow the queue's setting.
+	// The worker honors `LeasedMessages.order` in each lease, so it may get several messages of one key.
+	// Otherwise it gets a key's next message only once the outcome of the last one is stored.
 	FollowsOrder bool `protobuf:"varint,7,opt,name=follows_order,json=followsOrder,proto3" json:"follows_order,omitempty"`
 	// With ORDER_KEY, messages without a key do not wait for each other.
 	KeylessFree bool `protobuf:"varint,8,opt,name=keyless_free,json=keylessFree,proto3" json:"keyless_free,omitempty"`
 	// "key" or "header:NAME": what to group messages by for fair scheduling, in which the groups take turns.
-	// Applies only if the queue has neither a `fair` setting nor an order.
+	// Applies only if the queue has no `fair` setting. With an order, only "key" is possible.
 	Fair string `protobuf:"bytes,9,opt,name=fair,proto3" json:"fair,omitempty"`
 	// The weight of this stream's priority. Priorities share a rate limit in proportion to their weights. 0:
 	// the default.
 	Weight float64 `protobuf:"fixed64,10,opt,name=weight,proto3" json:"weight,omitempty"`
 	// The worker's host name and process id, as HOST-PID.
-	Process       string `protobuf:"bytes,11,opt,name=process,proto3" json:"process,omitempty"`
+	Process string `protobuf:"bytes,11,opt,name=process,proto3" json:"process,omitempty"`
+	// With `follows_order`: the worker honors `Settled.recalled`. Otherwise the broker ends the subscription
+	// to take such messages back, and the worker must not name them in its next `WorkStart`.
+	TakesRecalls  bool `protobuf:"varint,12,opt,name=takes_recalls,json=takesRecalls,proto3" json:"takes_recalls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -455,6 +459,13 @@ func (x *Worker) GetProcess() string {
 		return x.Process
 	}
 	return ""
+}
+
+func (x *Worker) GetTakesRecalls() bool {
+	if x != nil {
+		return x.TakesRecalls
+	}
+	return false
 }
 
 type RetryDelays struct {
@@ -1026,14 +1037,13 @@ type LeasedMessages struct {
 	// Batches that contain these messages, and possibly others. Empty if the messages are in the batches
 	// last sent for this handle.
 	Batches []byte `protobuf:"bytes,7,opt,name=batches,proto3" json:"batches,omitempty"`
-	// The worker must wait this long before it starts these messages. Only used in ordered queues.
+	// The worker must wait this long before it starts these messages. Only brokers of feature level 26 set it.
 	WaitMs uint64 `protobuf:"varint,8,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Messages whose timestamps are older than this have expired. 0: the queue has no time to live.
 	TtlMs uint64 `protobuf:"varint,9,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// Whether a failure of this attempt is final.
 	Last *bool `protobuf:"varint,10,opt,name=last,proto3,oneof" json:"last,omitempty"`
-	// For a worker with `follows_order`: the order to enforce, which is the stricter of the worker's and the
-	// queue's.
+	// The strictest order that the queue or any of its workers asks for.
 	Order Order `protobuf:"varint,11,opt,name=order,proto3,enum=millpond.v1.Order" json:"order,omitempty"`
 	// True only if it is certain that these messages were never started under an earlier lease.
 	Fresh bool `protobuf:"varint,12,opt,name=fresh,proto3" json:"fresh,omitempty"`
@@ -1194,7 +1204,10 @@ type Settled struct {
 	Unknown []*OffsetRange `protobuf:"bytes,3,rep,name=unknown,proto3" json:"unknown,omitempty"`
 	// For outcomes other than an acknowledgement: these messages will not be redelivered, because they are now
 	// dead letters or settled.
-	Dead          []*OffsetRange `protobuf:"bytes,4,rep,name=dead,proto3" json:"dead,omitempty"`
+	Dead []*OffsetRange `protobuf:"bytes,4,rep,name=dead,proto3" json:"dead,omitempty"`
+	// Later messages with the same keys as failed or released ones. The worker no longer holds them, and must
+	// drop them before it starts another message.
+	Recalled      []*OffsetRange `protobuf:"bytes,5,rep,name=recalled,proto3" json:"recalled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1253,6 +1266,13 @@ func (x *Settled) GetUnknown() []*OffsetRange {
 func (x *Settled) GetDead() []*OffsetRange {
 	if x != nil {
 		return x.Dead
+	}
+	return nil
+}
+
+func (x *Settled) GetRecalled() []*OffsetRange {
+	if x != nil {
+		return x.Recalled
 	}
 	return nil
 }
@@ -3022,7 +3042,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\aawaited\x18\b \x01(\bH\x00R\aawaited\x88\x01\x01\x12!\n" +
 	"\fcredit_bytes\x18\t \x01(\x04R\vcreditBytesB\n" +
 	"\n" +
-	"\b_awaited\"\xee\x02\n" +
+	"\b_awaited\"\x93\x03\n" +
 	"\x06Worker\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tworker_id\x18\x02 \x01(\tR\bworkerId\x12 \n" +
@@ -3035,7 +3055,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x04fair\x18\t \x01(\tR\x04fair\x12\x16\n" +
 	"\x06weight\x18\n" +
 	" \x01(\x01R\x06weight\x12\x18\n" +
-	"\aprocess\x18\v \x01(\tR\aprocessB\n" +
+	"\aprocess\x18\v \x01(\tR\aprocess\x12#\n" +
+	"\rtakes_recalls\x18\f \x01(\bR\ftakesRecallsB\n" +
 	"\n" +
 	"\b_retries\"*\n" +
 	"\vRetryDelays\x12\x1b\n" +
@@ -3106,12 +3127,13 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05spent\x18\x0e \x01(\bR\x05spent\x12\x12\n" +
 	"\x04fair\x18\x0f \x01(\bR\x04fairB\a\n" +
 	"\x05_lastB\a\n" +
-	"\x05_slot\"\xb1\x01\n" +
+	"\x05_slot\"\xe7\x01\n" +
 	"\aSettled\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12,\n" +
 	"\x04lost\x18\x02 \x03(\v2\x18.millpond.v1.OffsetRangeR\x04lost\x122\n" +
 	"\aunknown\x18\x03 \x03(\v2\x18.millpond.v1.OffsetRangeR\aunknown\x12,\n" +
-	"\x04dead\x18\x04 \x03(\v2\x18.millpond.v1.OffsetRangeR\x04dead\"5\n" +
+	"\x04dead\x18\x04 \x03(\v2\x18.millpond.v1.OffsetRangeR\x04dead\x124\n" +
+	"\brecalled\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\brecalled\"5\n" +
 	"\vOffsetRange\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\x04R\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\x04R\x03end\"S\n" +
@@ -3376,52 +3398,53 @@ var file_millpond_v1_queues_proto_depIdxs = []int32{
 	14, // 14: millpond.v1.Settled.lost:type_name -> millpond.v1.OffsetRange
 	14, // 15: millpond.v1.Settled.unknown:type_name -> millpond.v1.OffsetRange
 	14, // 16: millpond.v1.Settled.dead:type_name -> millpond.v1.OffsetRange
-	39, // 17: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
-	14, // 18: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	18, // 19: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
-	37, // 20: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
-	0,  // 21: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
-	5,  // 22: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
-	2,  // 23: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
-	21, // 24: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
-	2,  // 25: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
-	21, // 26: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
-	2,  // 27: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
-	38, // 28: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
-	14, // 29: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
-	14, // 30: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	12, // 31: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
-	8,  // 32: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
-	13, // 33: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
-	7,  // 34: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 35: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
-	7,  // 36: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 37: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
-	3,  // 38: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
-	16, // 39: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
-	19, // 40: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
-	22, // 41: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
-	24, // 42: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
-	26, // 43: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
-	28, // 44: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
-	30, // 45: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
-	32, // 46: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
-	34, // 47: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
-	10, // 48: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
-	17, // 49: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
-	20, // 50: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
-	23, // 51: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
-	25, // 52: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
-	27, // 53: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
-	29, // 54: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
-	31, // 55: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
-	33, // 56: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
-	35, // 57: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
-	48, // [48:58] is the sub-list for method output_type
-	38, // [38:48] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	14, // 17: millpond.v1.Settled.recalled:type_name -> millpond.v1.OffsetRange
+	39, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
+	14, // 19: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	18, // 20: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
+	37, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
+	0,  // 22: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
+	5,  // 23: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
+	2,  // 24: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
+	21, // 25: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
+	2,  // 26: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
+	21, // 27: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
+	2,  // 28: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
+	38, // 29: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
+	14, // 30: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
+	14, // 31: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	12, // 32: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
+	8,  // 33: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
+	13, // 34: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
+	7,  // 35: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 36: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
+	7,  // 37: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 38: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
+	3,  // 39: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
+	16, // 40: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
+	19, // 41: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
+	22, // 42: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
+	24, // 43: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
+	26, // 44: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
+	28, // 45: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
+	30, // 46: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
+	32, // 47: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
+	34, // 48: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
+	10, // 49: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
+	17, // 50: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
+	20, // 51: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
+	23, // 52: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
+	25, // 53: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
+	27, // 54: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
+	29, // 55: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
+	31, // 56: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
+	33, // 57: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
+	35, // 58: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
+	49, // [49:59] is the sub-list for method output_type
+	39, // [39:49] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_queues_proto_init() }

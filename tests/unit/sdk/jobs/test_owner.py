@@ -13,8 +13,8 @@ from millpond._jobs.owner import steps
 from millpond._jobs.owner.change import Change, Write
 from millpond._jobs.owner.commands import Begin, Delivery, Finish, Sighting
 from millpond._jobs.owner.effects import Find, message_name
-from millpond._jobs.status import JOB, Status, put_of
 from millpond._jobs.owner.machine import Performed, Searched, checks_for, decide
+from millpond._jobs.status import JOB, Status, put_of
 from millpond.errors import InvalidRequest, TooManyKeys
 from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.tasks._rules.jobs import Jobs

@@ -617,7 +617,7 @@ class AvailableRecords:
         was_in_order = self._placement.is_in_order
         is_replaced = self._replace_placement_if_chosen(now, now_ms)
         placement = self._placement
-        placement.share_among(partitions)
+        placement.share_among(partitions, self._chooser.handlers)
         self._hold_back()
         free = len(self._waiting) + len(placement.admitted) + len(self._waking)
         placement.tick(now, now_ms, held=self.open_count - free, open_max=OPEN_MAX)

@@ -560,6 +560,8 @@ class LeaseTable:
             self.outcomes.conclude(settlement, [], AttemptHistory(0, 0), now_ms)
         else:
             self._settle_held(state, held, settlement, now_ms)
+        if self.records.awaits_outcomes and self._follower(worker) is None:
+            self.changes.pending.is_urgent = True  # this worker has no successor to go on with
         may_come_again = settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE)
         if may_come_again and self.is_in_order and state is not None and state.terms.takes_recalls:
             self._recall_successors(state, settlement)
@@ -703,7 +705,7 @@ class LeaseTable:
     @property
     def is_urgent(self) -> bool:
         """Whether leasing is blocked until the next step is stored, so the step must not be delayed."""
-        if self._holders.unlisted or self.changes.rest is not None:
+        if self._holders.unlisted or self.changes.rest is not None or self.changes.pending.is_urgent:
             return True
         has_reached_leased_to = self.progress.leased_to <= self.records.next_offset
         return has_reached_leased_to and self.changes.pending.leased_to > 0

@@ -84,6 +84,8 @@ class Step:
     """How many of the settled records the queue's filter has rejected."""
     is_requested: bool = False
     """Whether the step is to be stored even without changes, to ask for slots or to list workers."""
+    is_urgent: bool = False
+    """Whether a worker may be idle until the step is stored."""
     moves: list[Move] = field(default_factory=list)
 
     def __bool__(self) -> bool:

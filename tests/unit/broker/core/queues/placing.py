@@ -9,7 +9,7 @@ from millpond_broker.core.queues.administration import describe, list_records
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
-from millpond_broker.core.queues.placement.record_keys import hashed
+from millpond_broker.core.queues.placement.record_keys import ONE_KEY, hashed
 
 KEY = "g", "t", 0
 HOUR = 3600.0
@@ -65,7 +65,10 @@ class Queue:
         table.renew("w", self.now)
         table.tick(self.now, self.now_ms)
         while table.records.wanted_key is not None:
-            keys = hashed(span, span, self.keys, table.records.key_source, self.size_bytes)
+            source = table.records.key_source
+            keys = hashed(
+                span, span, [None] * len(span) if source == ONE_KEY else self.keys, source, self.size_bytes
+            )
             table.records.take_keys(keys, self.now, self.now_ms)
         if table._interrupted:
             self.connect()

@@ -93,8 +93,8 @@ class Placement:
 
     # --- keeping an order -------------------------------------------------------------------------------
 
-    def share_among(self, partitions: int) -> None:
-        """Note how many partitions the topic has. They share the memory of one worker."""
+    def share_among(self, partitions: int, handlers: int) -> None:
+        """Note how many partitions share the memory of one worker, and how many handlers all workers have."""
 
     def hold_from(self, stable_end: int) -> None:
         """Admit no record from this offset on for a lease, until the next call."""

@@ -26,6 +26,7 @@ class _Preference(NamedTuple):
     order: str
     is_keyless_free: bool
     fair: str
+    concurrency: int
 
 
 class _Chosen(NamedTuple):
@@ -57,13 +58,20 @@ class PlacementChooser:
     def join(self, worker: str, terms: Terms) -> None:
         """Add a worker, or change its terms."""
         self.leave(worker)
-        preference = self._of_workers[worker] = _Preference(terms.order, terms.is_keyless_free, terms.fair)
+        preference = self._of_workers[worker] = _Preference(
+            terms.order, terms.is_keyless_free, terms.fair, terms.concurrency
+        )
         self._preferences[preference] += 1
 
     def leave(self, worker: str) -> None:
         """Remove a worker, if it is there."""
         if worker in self._of_workers:
             self._preferences -= Counter([self._of_workers.pop(worker)])
+
+    @property
+    def handlers(self) -> int:
+        """How many records all workers can handle at once."""
+        return sum(preference.concurrency * count for preference, count in self._preferences.items())
 
     def order(self, settings: QueueSettings) -> str:
         """Return the strictest order that the settings or any one worker ask for."""

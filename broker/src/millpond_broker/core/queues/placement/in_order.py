@@ -35,6 +35,10 @@ ROUND_KEYS: Final = 200
 """The most keys that are woken in one round. Their records have low offsets, and so are leased first. For new
 records to get a turn too, the next round waits until one other record was leased for each woken key.
 """
+PATIENCE_MS: Final = 500
+"""While the open keys can keep all handlers busy, new records wait in the log instead of being deferred. That
+ends once no record has finished for this long.
+"""
 
 
 class InOrder(Deferring):
@@ -48,7 +52,7 @@ class InOrder(Deferring):
 
     is_in_order = True
     _kinds_by_time = ()
-    _kinds_by_key = (SLOT, ORDER)
+    _kinds_by_key = (ORDER,)
 
     def __init__(self, places: Places, source: str, unread: OffsetSet, *, is_fair: bool) -> None:
         """`unread`: the open records that somebody may hold, or that will be passed to `place`."""
@@ -66,12 +70,17 @@ class InOrder(Deferring):
         self._foreign_from = self._first_foreign()
         """The first foreign record that is deferred or waking, or OFFSET_MAX."""
         self._stable_end = 0
+        self._handlers = 0
+        self._patient_until_ms = 0
+        self._awaits_room = False
+        """Whether the next new record stays in the log until the next tick; see PATIENCE_MS."""
         self._next_round = 0
         """The value of `ByKey.taken` from which on more keys are woken."""
         self._go_on_ms = 0
         """When to go on with the wanted keys that the last tick has left; 0: no tick is needed for that."""
 
-    def share_among(self, partitions: int) -> None:
+    def share_among(self, partitions: int, handlers: int) -> None:
+        self._handlers = handlers
         self._lines.share_among(partitions)
 
     # --- leasing --------------------------------------------------------------------------------------
@@ -206,6 +215,8 @@ class InOrder(Deferring):
                 self._admitted.discard(offset)
             lines.remove(offset, is_busy=was_busy)
             counts[line] += was_busy
+        if counts:
+            self._patient_until_ms = self._by_key.now_ms + PATIENCE_MS
         has_deferred = self._deferred.count > 0
         for line, count in counts.items():
             if line or (has_deferred and line.key in self._index):
@@ -220,7 +231,7 @@ class InOrder(Deferring):
     # --- new records ----------------------------------------------------------------------------------
 
     def may_place_new(self, room: int) -> bool:
-        if self._barrier < OFFSET_MAX:
+        if self._awaits_room or self._barrier < OFFSET_MAX:
             return False
         if self._is_keyless and any(not self._room_of(key, 0) for key in self._lines.by_key):
             return False
@@ -245,6 +256,9 @@ class InOrder(Deferring):
         room = self._room_for_new(room)
         is_behind = not self._is_keyless and self._has_deferred(key)
         count = 0 if is_behind else self._room_of(key, size_bytes)
+        if not (count or is_behind) and self._has_enough_keys():
+            self._awaits_room = True
+            return 0
         must_await_turn = self.is_fair and room <= 0
         if must_await_turn or not (count or self._is_keyless):
             self._defer(records, _stored_key(key), size_bytes)
@@ -260,6 +274,12 @@ class InOrder(Deferring):
         self._by_key.offer(self._lines.by_key[key])
         return end - start
 
+    def _has_enough_keys(self) -> bool:
+        """Whether no handler would gain from the keys that are still in the log."""
+        if self.is_fair or self._by_key.now_ms >= self._patient_until_ms:
+            return False
+        return 0 < 2 * self._handlers <= len(self._lines.by_key) - len(self._waiting) - self._parked.count
+
     def _room_of(self, key: int, size_bytes: int) -> int:
         """Return how many more records of this size a key may open."""
         line = self._lines.by_key.get(key)
@@ -272,6 +292,9 @@ class InOrder(Deferring):
         self._by_key.now, self._by_key.now_ms = now, now_ms
         # Many short waits would take all the room, so records are then woken only when they are due.
         self._soon_ms = SOON_MS if len(self._waiting) < self._waiting_max // 4 else 0
+        if not self._lines.by_key or self._patient_until_ms > now_ms + PATIENCE_MS:  # the clock may go back
+            self._patient_until_ms = now_ms + PATIENCE_MS
+        self._awaits_room = False
         self._go_on_ms = 0
         self._pace.tick(now_ms)
         super().tick(now, now_ms, held=held, open_max=open_max)
@@ -280,6 +303,7 @@ class InOrder(Deferring):
 
     def _defer_paused_lines(self) -> None:
         """A record that waits for a token stays open, and so keeps its place in its key's order."""
+        self._parked.resumed.clear()
 
     def _wake_needed(self, now_ms: int, room: int) -> None:
         """Wake the next foreign records, and a round of wanted keys."""
@@ -333,7 +357,10 @@ class InOrder(Deferring):
 
     @property
     def tick_ms(self) -> int | None:
-        return self._go_on_ms or super().tick_ms
+        times = [self._go_on_ms or super().tick_ms]
+        if self._lines.by_key and self._by_key.now_ms < self._patient_until_ms:
+            times.append(self._patient_until_ms)
+        return min(filter(None, times), default=None)
 
     def _first_foreign(self) -> int:
         """Return the first foreign record that is deferred or waking, or OFFSET_MAX."""

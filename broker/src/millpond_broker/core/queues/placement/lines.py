@@ -132,8 +132,11 @@ class KeyPace:
         self._before.pop(key, None)
 
     def leased_max(self, key: int) -> int:
-        """Return how many records of a key a worker may have."""
-        return self._latest.get(key, 0) + self._before.get(key, 0) or 1
+        """Return how many records of a key a worker may have. It is a power of two, so that keys with about
+        the same pace advance together, and their records share leases.
+        """
+        count = self._latest.get(key, 0) + self._before.get(key, 0)
+        return 1 << (count | 1).bit_length() - 1
 
     def open_max(self, key: int) -> int:
         """Return how many open records a key needs."""
