@@ -277,6 +277,17 @@ async def test_a_queue_made_over_mqtt_has_the_settings_that_are_documented(queue
     await worker.leave()
 
 
+async def test_a_queue_whose_keys_take_turns_keeps_its_default_order(queues, queue, connection):
+    device = Device(queues, "admin")
+    rejected = await device.send("$admin/queue/create", json.dumps({"name": queue, "fair": "header:tenant"}))
+    assert rejected.reason is not ReasonCode.SUCCESS
+    await device.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "fair": "key"}))
+    await device.subscribe(f"$queue/{queue}")
+    (found,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
+    assert (found.settings.order, found.settings.fair) == ("key", "key")
+    await device.leave()
+
+
 async def test_queues_are_administered_by_messages(queues, queue, monkeypatch):
     monkeypatch.setattr(reports, "EVERY_SECONDS", 0.2)
     admin = Device(queues, "admin")

@@ -370,8 +370,8 @@ def _in_effect(
 ) -> dict[str, Any]:
     """Return the extra change that clears a stale setting in the catalog, if there is one.
 
-    An order and fair turns exclude each other. If `changes` turn one of them on, and no group has the other
-    any more, then the other is turned off, so that its stored value does not get the change refused.
+    An order and fair turns combine only if both are by key. If `changes` turn one of them on, and no group
+    has the other any more, then the other is turned off, so that its stored value cannot reject the change.
     """
     if groups and changes.get("fair") and all(each.settings.order == "none" for each in groups):
         return {"order": "none"}

@@ -280,8 +280,11 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     fields |= {"more": settings.more | more, "chosen": settings.chosen | touched_by(changes)}
     made = msgspec.convert(msgspec.to_builtins(settings) | fields, Settings)
     made = _with_defaults_for_binds(made, was_bound=bool(settings.binds))
-    if made.more.get("fair") and made.order != "none":
-        raise ValueError('fair: a queue with fair turns needs the order "none"')
+    fair = made.more.get("fair")
+    if fair and made.order != "none" and (fair, made.order) != ("key", "key"):
+        raise ValueError('fair: needs the order "none", unless both fair and order are "key"')
+    if fair and made.order == "key":  # as a mere fallback, the order would yield to `fair` in a new group
+        made = msgspec.structs.replace(made, chosen=made.chosen | {"order"})
     count = made.retries
     if not isinstance(count, int) and changes.get("backoff") and "retries" not in changes:
         count = len(count)

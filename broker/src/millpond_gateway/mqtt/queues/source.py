@@ -1,8 +1,7 @@
 """A *source*: one worker of the cluster, which a session pool's subscribers of one queue and group share.
 
-With one worker for each client, every client would have its own connections, and a queue with order by key
-would keep no more clients busy than it has partitions. So the gateway is one worker of the group, and its
-clients take turns.
+With one worker for each client, every client would have its own connections. So the gateway is one worker of
+the group, and its clients take turns.
 
 In a queue with an order, a message with a key goes to the subscriber that owns the key (`key_owners`). While
 that subscriber has no room, the message is *reserved* for it. If messages wait too long, or too many wait,
@@ -10,8 +9,8 @@ the owner is marked as *busy*, and other subscribers stand in until it has room 
 
 `subscribers` opens and closes the sources.
 
-Reserved messages may begin together, and so exceed the queue's `rate`. They also delay a partition's move to
-another gateway, whose workers can stay idle for minutes if jobs take seconds. The order `none` avoids both.
+Reserved messages may begin together, and so exceed the queue's `rate`. They also keep their keys from
+another gateway's idle workers. The order `none` avoids both.
 """
 
 from __future__ import annotations
