@@ -288,6 +288,18 @@ def test_dead_letters_are_chosen_by_id_reason_time_and_number(queue, verb):
     assert counts(queue) == ({} if verb == "purge" else {"ready": 5})
 
 
+def test_all_messages_of_given_keys_are_selected(queue):
+    fill(queue, b"a", b"b", b"a")
+    reject(queue, 3)
+    fill(queue, b"b", b"a", b"ab", b"a", b"c")
+    assert keys_in(queue, "ready", keys=[b"a", b"c"]) == [b"a", b"a", b"c"]
+    selected = queue.describe(keys=[b"a"])
+    assert (selected.ready, selected.dead) == (2, 2)
+    assert (queue.purge(keys=[]), queue.redrive(keys=[])) == (0, 0)
+    assert (queue.purge(keys=[b"a"]), queue.redrive(keys=[b"a"])) == (2, 2)
+    assert counts(queue) == {"ready": 5, "dead": 1}
+
+
 def test_a_purge_of_dead_letters_spares_one_that_is_redriven_while_it_lists_them(queue, monkeypatch):
     find, select, redriven = Admin._find_messages, SingleMessages._select, []
 

@@ -367,15 +367,14 @@ class Client(Delivering):
             order: `"none"` processes messages in any order. `"key"` processes messages with the same key one
                 at a time, in the order in which they were sent; messages without a key count as one key.
                 `"strict"` does the same for all messages of a partition. A failing message blocks those
-                behind it. All workers of a group must use the same order, unless the queue's settings define
-                it.
+                behind it. The strictest order of the queue and its connected workers applies to all of them.
             keyless_order: With `order="key"`, `False` processes messages without a key in any order, as if
                 each had its own key. Switch back to `True` only when the queue is empty, because keyless
                 messages that are awaiting a retry can still be overtaken.
             fair: Enables fair scheduling: `"key"` serves the keys of waiting messages round-robin, and
                 `"header:NAME"` the values of that header. Messages without the key or header count as one
                 key. A new key may wait for one round, due retries together get half of the starts, and very
-                short jobs run more slowly. Cannot be combined with ordering. The queue's setting takes
+                short jobs run more slowly. With `order`, both must be `"key"`. The queue's setting takes
                 precedence.
             dead_letters: Whether to receive the topics' dead letters, from all groups, instead of their
                 messages. `group` must be a new name, not that of a group working on the topics. A dead letter

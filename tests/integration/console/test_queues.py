@@ -190,6 +190,29 @@ def test_waiting_messages_are_retried_now_and_finished_ones_replayed(console, fa
     failing_queue.until(ready=7)
 
 
+def test_one_blocked_key_is_retried_now_and_another_one_purged(console, queue):
+    queue.gateway.ok("PATCH", f"/v1/queues/{queue.topic}", {"order": "key"})
+    sent = [{"key": key, "value": 1} for key in ("acme", "zenith", "zenith-2")]
+    queue.gateway.ok("POST", f"/v1/topics/{queue.topic}/messages", sent)
+    queue.gateway.ok(
+        "POST",
+        "/v1/queues/settle",
+        [
+            {"receipt": each["receipt"], "outcome": "nack", "delay": 3600, "reason": "503"}
+            for each in queue.take(3)
+        ],
+    )
+    queue.until(waiting=3)
+    page = console.open(queue.view)
+    button(page.get_by_role("row").filter(has_text="acme"), "Retry now").click()
+    queue.until(waiting=2, ready=1)
+    page.get_by_role("link", name="zenith", exact=True).click()
+    button(page, "Purge matching").click()
+    expect(dialog(page)).to_contain_text("with the key “zenith”")
+    button(dialog(page), "Purge 1 message").click()
+    queue.until(waiting=1, ready=1)
+
+
 def test_the_question_about_similar_failures_names_their_rule_and_their_different_messages(console, queue):
     customers = ["Acme"] * 15 + ["Müller"] * 2
     queue.fail([f"LookupError: no account for customer '{each}'" for each in customers], customers)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 from millpond.admin.queues import new_webhook_secret
 from millpond.testing import LocalCluster
 
 WAIT_SECONDS = 60
 
 
-async def test_a_webhook_hears_of_a_message_that_has_failed_for_good() -> None:
+@pytest.mark.parametrize("order", ["none", "key"])
+async def test_a_webhook_hears_of_a_message_that_has_failed_for_good(order) -> None:
     told: asyncio.Queue[dict[str, object]] = asyncio.Queue()
 
     async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -29,15 +32,19 @@ async def test_a_webhook_hears_of_a_message_that_has_failed_for_good() -> None:
     ):
         await client.admin.create_topic("emails", partitions=1)
         changed = await client.admin.alter_queue(
-            "emails", "mailer", webhook=url, webhook_secret=new_webhook_secret(), retries=[]
+            "emails", "mailer", webhook=url, webhook_secret=new_webhook_secret(), retries=[], order=order
         )
         assert changed.settings.webhook == url
         async with client.producer() as producer, client.worker("emails", group="mailer") as worker:
-            await producer.send("emails", b"hello")
-            (message,) = await worker.poll(timeout=WAIT_SECONDS)
+            await producer.send("emails", b"hello", key=b"ann")
+            await producer.send("emails", b"next", key=b"ann")
+            (message,) = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
             await message.nack(reason="no such address")
             async with asyncio.timeout(WAIT_SECONDS):
                 heard = await told.get()
+            (following,) = await worker.poll(timeout=WAIT_SECONDS)
+            assert following.value == b"next"
+            await following.ack()
     listener.close()
     assert heard["data"] == {
         "topic": "emails",

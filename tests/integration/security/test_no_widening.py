@@ -181,6 +181,18 @@ async def test_receipts_of_a_reader_make_no_dead_letters(cluster: Secured, reade
     assert await topics(cluster.admin) == {"orders"}
 
 
+async def test_blocked_keys_are_named_only_to_those_who_may_read_them(
+    cluster: Secured, reader: millpond.Client
+) -> None:
+    await cluster.admin.admin.alter_queue("orders", "jobs", order="key", retries=[3600])
+    await cluster.allow(("ops", "write", "topic", "orders"), ("ops", "read", "group", "jobs"))
+    (message,) = await reader.receipts.receive("orders", group="jobs", wait=30)
+    assert await reader.receipts.settle([Outcome(message.receipt, "nack")]) == [None]
+    assert len((await cluster.admin.admin.describe_queue("orders", "jobs")).blocked) == 1
+    described = await (await cluster.client("ops")).admin.describe_queue("orders", "jobs")
+    assert (described.waiting, described.blocked) == (1, ())
+
+
 async def test_a_reader_ends_messages_of_a_queue_without_dead_letters(
     cluster: Secured, reader: millpond.Client
 ) -> None:

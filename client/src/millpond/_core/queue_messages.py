@@ -5,7 +5,7 @@ share to find and cancel one.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
@@ -112,6 +112,13 @@ def checked_key(key: bytes) -> bytes:
     if not isinstance(key, bytes):
         raise TypeError(f"key must be bytes, not {type(key).__name__}; encode it first")
     return key
+
+
+def checked_keys(keys: Iterable[bytes] | None) -> frozenset[bytes] | None:
+    """Return the keys whose messages are to be selected; None selects any key. Raises TypeError."""
+    if isinstance(keys, bytes | str):
+        raise TypeError(f"keys must be a list of bytes, not {type(keys).__name__}")
+    return None if keys is None else frozenset(map(checked_key, keys))
 
 
 def newest(found: list[MessageStatus]) -> MessageStatus | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from itertools import repeat
 
@@ -36,6 +36,7 @@ class QueueReruns(QueueContents):
         *,
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
         dry_run: bool = False,
         timeout: Duration | None = None,
@@ -51,6 +52,7 @@ class QueueReruns(QueueContents):
             since: Only messages written at or after this time: a timezone-aware `datetime`, or milliseconds
                 since the Unix epoch.
             reason: Only messages whose latest failure reason contains this text.
+            keys: Only messages with one of these keys.
             id: Only the message with this ID, such as `emails-0-17`.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait. `None` uses the client's timeout.
@@ -61,15 +63,13 @@ class QueueReruns(QueueContents):
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
-            InvalidRequest: The queue is ordered and has workers. Stop them first.
             OperationTimeout: The call did not finish in time. Repeat it for the remaining messages.
         """
         wanted = self._make_filter(
-            group, since, reason, id, limit=None, timeout=in_seconds(timeout), changes=not dry_run
+            group, since, reason, id, keys=keys, limit=None, timeout=in_seconds(timeout), changes=not dry_run
         )
         await catch_up(self._connection, wanted.deadline)  # a priority's topic may be new
-        waiting = await self._find_messages(topic, ("waiting",), wanted)
-        failed = [found for found in waiting if found.listed.failures and found.listed.due]
+        failed = await self._find_messages(topic, ("waiting",), wanted._replace(only_awaiting_retry=True))
         if dry_run:
             return len(failed)
         offsets: dict[TopicPartition, list[int]] = {}

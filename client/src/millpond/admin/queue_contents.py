@@ -12,15 +12,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import zip_longest
+from itertools import repeat, zip_longest
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.admin.found_records import with_epoch
 from millpond._core.backoff import Deadline
-from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
+from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_keys, checked_wait
 from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of, tiers
 from millpond._transport.admin import queues as settings
 from millpond._transport.admin import single_messages
@@ -34,7 +35,7 @@ from millpond.consumer import Consumer, Isolation
 from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import Priority, companion
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import GroupNotEmpty, InvalidConfig, UnknownGroup
+from millpond.wire.errors import Forbidden, GroupNotEmpty, InvalidConfig, UnknownGroup
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
@@ -54,6 +55,12 @@ SEEK_AFTER: Final = 2_000
 BUFFER_BYTES: Final = 4 << 20
 NAMED_MAX: Final = 5
 """The most workers that an error message names."""
+BLOCKED_MAX: Final = 10
+"""The most blocked keys that a description names."""
+BLOCKED_PAGES: Final = (100, PAGE)
+"""The sizes of the pages of a partition's waiting messages in which a description looks for blocked keys.
+Dashboards poll for descriptions, so one must not list a whole backlog.
+"""
 _ORDERS: Final[Mapping[int, Order]] = {1: "key", 2: "strict"}
 """The ordering modes, by the numbers that brokers report."""
 
@@ -84,6 +91,23 @@ class QueueWorker:
     fair: str | None = None
     process: str = ""
     """The worker's host and process ID, as `HOST-PID`. Empty if it has not reported them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BlockedKey:
+    """A key of an ordered queue whose first message has failed and is waiting for a retry."""
+
+    key: bytes | None
+    id: str
+    """The ID of the failed message."""
+    timestamp: int
+    """When that message was written, in milliseconds since the Unix epoch."""
+    attempts: int
+    """The number of failed attempts."""
+    reason: str
+    """Why the latest attempt failed."""
+    due: int
+    """The time of the next attempt, in milliseconds since the Unix epoch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,6 +143,11 @@ class QueueDescription(AsDict):
     """The number of `ready` and `waiting` messages that the queue's filter may still reject, because the
     brokers are still reading the backlog. The counts are final when this is 0.
     """
+    blocked: tuple[BlockedKey, ...] = ()
+    """In an ordered queue, up to ten blocked keys, starting with the one whose failed message is oldest. They
+    are taken from about the first 10,000 waiting messages of each partition. Empty if the caller may not read
+    the topic.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -153,10 +182,19 @@ class _MessageFilter(NamedTuple):
     """The offset at which the search starts in each partition."""
     access: Access = "view"
     """Rate topics are included only if the caller has this access to them."""
+    keys: frozenset[bytes] | None = None
+    """All partitions are searched for these, since a producer may have chosen any."""
+    only_awaiting_retry: bool = False
 
-    def matches(self, message_id: str, reason: str) -> bool:
-        """Whether a message has the requested id and reason. The time is checked elsewhere."""
-        return self.id in (None, message_id) and (self.reason is None or self.reason in reason)
+    def matches(self, message_id: str, listed: Listed) -> bool:
+        """Whether a message has the requested id and failure. Its time and key are checked elsewhere."""
+        if self.only_awaiting_retry and not listed.awaits_retry:
+            return False
+        return self.id in (None, message_id) and (self.reason is None or self.reason in listed.reason)
+
+    def has_key_of(self, record: Stored) -> bool:
+        """Whether a record has one of the requested keys."""
+        return self.keys is None or record.key in self.keys
 
 
 class _FoundMessage(NamedTuple):
@@ -172,9 +210,15 @@ class QueueContents(QueueAdmin):
     _includes_rate_topics = True
 
     async def describe_queue(
-        self, topic: str, group: str, *, priority: Priority | None = None, timeout: Duration | None = None
+        self,
+        topic: str,
+        group: str,
+        *,
+        priority: Priority | None = None,
+        keys: Iterable[bytes] | None = None,
+        timeout: Duration | None = None,
     ) -> QueueDescription:
-        """Count a queue's messages by state, and list its workers.
+        """Count a queue's messages by state, and list its workers and blocked keys.
 
         The counts can be half a second old. In an ordered queue, messages blocked behind a failed one count
         as `waiting`.
@@ -183,6 +227,8 @@ class QueueContents(QueueAdmin):
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
             priority: Count only messages of this priority. `None` counts all priorities.
+            keys: Restrict `ready`, `leased`, `waiting`, `dead` and `blocked` to messages with these keys. The
+                call then reads the backlog.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
@@ -190,7 +236,10 @@ class QueueContents(QueueAdmin):
             UnknownGroup: The topic has no queue for this group.
         """
         suffix = None if priority is None else companion("", priority)
-        deadline = self._connection.deadline(timeout)
+        wanted = self._make_filter(
+            group, None, None, None, keys=keys, limit=None, timeout=in_seconds(timeout)
+        )
+        deadline = wanted.deadline
         queue = await self._require_queue(topic, group, deadline)
         roots = await self._root_topics(topic, group, deadline, "describe")
         known = self._connection.view.topics
@@ -198,8 +247,8 @@ class QueueContents(QueueAdmin):
             name for root in roots for name in tiers(root, known) if suffix in (None, name.removeprefix(root))
         ]
         dead = dead_letters_of(counted, known)
-        keys = self._partitions_of((*counted, *dead))
-        found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
+        partitions = self._partitions_of((*counted, *dead))
+        found = await calls.describe(self._connection, group, dict.fromkeys(partitions), deadline)
         questions = [
             OffsetQuestion(known[key.topic], key.partition, next_offset=answer.oldest_offset)
             for key, answer in found.items()
@@ -228,6 +277,18 @@ class QueueContents(QueueAdmin):
         members = _merge_workers(
             answer for key, answer in found.items() if group_in(key.topic, group) == group
         )
+        reasons = reasons if counts["waiting"] or counts["dead"] > 0 else Counter()
+        if wanted.keys is not None:
+            selected = await self._find_messages(topic, STATES, wanted)
+            # A message that changes its state during the search is listed twice.
+            states = {(it.key, it.listed.offset): it.state for it in selected if it.key in found}
+            for state in STATES:
+                counts[state] = sum(each == state for each in states.values())
+        blocked: list[BlockedKey] = []
+        if queue.settings.order != "none" or any(member.order for member in members):
+            with suppress(Forbidden):  # counting needs no permission to read
+                for key in (key for key, answer in found.items() if answer.waiting):
+                    blocked += await self._find_blocked_keys(key, wanted, has_letters=key.topic in dead)
         return QueueDescription(
             topic=topic,
             group=group,
@@ -239,12 +300,36 @@ class QueueContents(QueueAdmin):
             oldest_seconds=max((age.waiting_ms or 0 for age in ages.values()), default=0) / 1000,
             workers=len(members),
             paused=queue.settings.paused,
-            reasons=dict(reasons.most_common()) if counts["waiting"] or counts["dead"] > 0 else {},
+            reasons=dict(reasons.most_common()),
             members=members,
             full=sum(answer.full for answer in found.values()),
             depth=queue.settings.depth,
             unjudged=sum(answer.unjudged for answer in found.values()),
+            blocked=tuple(sorted(blocked, key=lambda each: each.timestamp)[:BLOCKED_MAX]),
         )
+
+    async def _find_blocked_keys(
+        self, key: TopicPartition, wanted: _MessageFilter, *, has_letters: bool
+    ) -> list[BlockedKey]:
+        """Return the first blocked keys of a partition. Only a key's first message can await a retry, so they
+        are the keys of the first such messages.
+        """
+        wanted = wanted._replace(limit=BLOCKED_MAX, only_awaiting_retry=True)
+        sizes = BLOCKED_PAGES if wanted.keys is None else None
+        failed = await self._find_in_partition(
+            key, "waiting", 0, wanted, has_letters=has_letters, sizes=sizes
+        )
+        return [
+            BlockedKey(
+                key=each.record.key,
+                id=each.id,
+                timestamp=each.record.timestamp,
+                attempts=each.attempts,
+                reason=each.reason,
+                due=each.due or 0,
+            )
+            for each in await self._read_messages(failed, wanted.deadline)
+        ]
 
     async def _count_stored_letters(self, topics: Sequence[str], group: str, deadline: Deadline) -> int:
         """Count these topics' dead letters, of any group, that `group` has neither settled nor redriven."""
@@ -293,6 +378,7 @@ class QueueContents(QueueAdmin):
         state: State = "ready",
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         limit: int = 100,
         after: Mapping[TopicPartition, int] | None = None,
         timeout: Duration | None = None,
@@ -306,6 +392,7 @@ class QueueContents(QueueAdmin):
             since: Only messages written (or dead-lettered) at or after this time: a timezone-aware
                 `datetime`, or milliseconds since the Unix epoch.
             reason: Only messages whose latest failure reason contains this text.
+            keys: Only messages with one of these keys.
             limit: The maximum number of messages to return.
             after: The offset to start at in each partition. To get the next page, pass the offset after the
                 last message returned from each.
@@ -319,16 +406,20 @@ class QueueContents(QueueAdmin):
             UnknownGroup: The topic has no queue for this group.
         """
         timeout = in_seconds(timeout)
-        wanted = self._make_filter(group, since, reason, None, limit=limit, timeout=timeout)
+        wanted = self._make_filter(group, since, reason, None, keys=keys, limit=limit, timeout=timeout)
         wanted = wanted._replace(after=after or {})
         found = await self._find_messages(topic, (_checked_state(state),), wanted)
+        return await self._read_messages(found, wanted.deadline)
+
+    async def _read_messages(self, found: Iterable[_FoundMessage], deadline: Deadline) -> list[QueueMessage]:
+        """Return these messages with their records, sorted by timestamp."""
         by_partition: dict[TopicPartition, dict[int, _FoundMessage]] = {}
         for each in found:
             by_partition.setdefault(each.key, {})[each.listed.offset] = each
         messages = [
             _to_queue_message(of_it[record.offset], record)
             for key, of_it in by_partition.items()
-            for record in await self._read_records(key, sorted(of_it), wanted.deadline)
+            for record in await self._read_records(key, sorted(of_it), deadline)
         ]
         return sorted(messages, key=lambda message: message.record.timestamp)
 
@@ -399,6 +490,7 @@ class QueueContents(QueueAdmin):
         *,
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
         key: bytes | None = None,
@@ -408,7 +500,8 @@ class QueueContents(QueueAdmin):
         """Redeliver dead letters to the queue's workers.
 
         Without filters, all of the queue's dead letters are redriven. Nothing is copied, and other groups do
-        not receive them. A message that fails permanently again becomes a dead letter again.
+        not receive them. A message that fails permanently again becomes a dead letter again. In an
+        ordered queue, a key's redriven messages run one at a time, in the order in which they failed.
 
         Args:
             topic: The name of the queue's topic.
@@ -416,10 +509,11 @@ class QueueContents(QueueAdmin):
             since: Only messages dead-lettered at or after this time: a timezone-aware `datetime`, or
                 milliseconds since the Unix epoch.
             reason: Only messages whose latest failure reason contains this text.
+            keys: Only messages with one of these keys.
             limit: The maximum number of messages to redrive. `None` means no limit.
             id: Only the message with this ID, such as `emails-0-17`.
             key: Redrive only the message that `find_message` returns for this key, without reading the other
-                dead letters. Cannot be combined with `since`, `reason`, `limit` or `id`.
+                dead letters. Cannot be combined with another filter.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -434,11 +528,13 @@ class QueueContents(QueueAdmin):
         """
         timeout = in_seconds(timeout)
         wanted = self._make_filter(
-            group, since, reason, id, limit=limit, timeout=timeout, changes=not dry_run
+            group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
         )
         if key is not None:
-            if (since, reason, limit, id) != (None, None, None, None):
-                raise InvalidConfig(key="key", reason="cannot be combined with since, reason, limit or id")
+            if (since, reason, keys, limit, id) != (None, None, None, None, None):
+                raise InvalidConfig(
+                    key="key", reason="cannot be combined with since, reason, keys, limit or id"
+                )
             topic, group = await self._queue_with_key(topic, group, checked_key(key), wanted.deadline)
             return await single_messages.redrive(
                 self._connection, topic, group, checked_key(key), wanted.deadline, dry_run=dry_run
@@ -454,6 +550,7 @@ class QueueContents(QueueAdmin):
         state: State | None = None,
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
         dry_run: bool = False,
@@ -470,6 +567,7 @@ class QueueContents(QueueAdmin):
             since: Only messages written (or dead-lettered) at or after this time: a timezone-aware
                 `datetime`, or milliseconds since the Unix epoch.
             reason: Only messages whose latest failure reason contains this text.
+            keys: Only messages with one of these keys.
             limit: The maximum number of messages to purge. `None` means no limit.
             id: Only the message with this ID, such as `emails-0-17`.
             dry_run: Count the messages without changing anything.
@@ -485,9 +583,9 @@ class QueueContents(QueueAdmin):
         """
         timeout = in_seconds(timeout)
         wanted = self._make_filter(
-            group, since, reason, id, limit=limit, timeout=timeout, changes=not dry_run
+            group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
         )
-        if state is None and (reason, id, limit) == (None, None, None):
+        if state is None and (reason, keys, id, limit) == (None, None, None, None):
             return await self._purge_all(topic, wanted, dry_run=dry_run)
         states = STATES[:-1] if state is None else (_checked_state(state),)
         found = await self._find_messages(topic, states, wanted)
@@ -536,6 +634,7 @@ class QueueContents(QueueAdmin):
         reason: str | None,
         message_id: str | None,
         *,
+        keys: Iterable[bytes] | None = None,
         limit: int | None,
         timeout: float | None,
         changes: bool = False,
@@ -549,7 +648,9 @@ class QueueContents(QueueAdmin):
         since_ms = None if since is None else milliseconds(since, "since")
         deadline = self._connection.deadline(timeout)
         access: Access = "change" if changes else "view"
-        return _MessageFilter(group, since_ms, reason, message_id, limit, deadline, access=access)
+        return _MessageFilter(
+            group, since_ms, reason, message_id, limit, deadline, access=access, keys=checked_keys(keys)
+        )
 
     async def _require_queue(self, topic: str, group: str, deadline: Deadline) -> QueueListing:
         check_group_name(group)
@@ -630,22 +731,29 @@ class QueueContents(QueueAdmin):
         return [each for turn in zip_longest(*found) for each in turn if each is not None][: wanted.limit]
 
     async def _find_in_partition(
-        self, key: TopicPartition, state: State, start: int, wanted: _MessageFilter, *, has_letters: bool
+        self,
+        key: TopicPartition,
+        state: State,
+        start: int,
+        wanted: _MessageFilter,
+        *,
+        has_letters: bool,
+        sizes: Iterable[int] | None = None,
     ) -> list[_FoundMessage]:
         """Return the matching messages of one partition from `start` on. `has_letters`: the partition belongs
-        to a dead-letter topic.
+        to a dead-letter topic. `sizes`: search only as far as pages of these sizes reach.
         """
         found: list[_FoundMessage] = []
-        size = PAGE
+        usual_size = PAGE
         is_dead = state == "dead"
         if has_letters:
-            size = LETTERS
+            usual_size = LETTERS
         elif wanted.id is not None:
-            size = 1
+            sizes = (1,)
             start = max(start, _parse_message_id(wanted.id)[1])
-        elif wanted.limit is not None:
-            size = min(PAGE, wanted.limit)
-        while wanted.limit is None or len(found) < wanted.limit:
+        elif wanted.limit is not None and wanted.keys is None:
+            usual_size = min(PAGE, wanted.limit)
+        for size in sizes or repeat(usual_size):
             page = await calls.list_page(
                 self._connection,
                 wanted.group,
@@ -657,17 +765,23 @@ class QueueContents(QueueAdmin):
                 reason="" if is_dead else wanted.reason or "",
                 deadline=wanted.deadline,
             )
-            if has_letters:
-                found += await self._matching_dead_letters(key, state, page, wanted)
-            else:
-                passing = (
-                    each for each in page if wanted.matches(_message_id(key, each.offset), each.reason)
-                )
-                found += [_FoundMessage(key, state, each, _message_id(key, each.offset)) for each in passing]
-            if len(page) < size or size == 1:
+            matching = self._matching_dead_letters if has_letters else self._matching_messages
+            found += await matching(key, state, page, wanted)
+            if len(page) < size or (wanted.limit is not None and len(found) >= wanted.limit):
                 break
             start = page[-1].offset + 1
         return found[: wanted.limit]
+
+    async def _matching_messages(
+        self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _MessageFilter
+    ) -> list[_FoundMessage]:
+        """Return the page's matching messages. Their records are read only to check their keys."""
+        passing = {each.offset: each for each in page if wanted.matches(_message_id(key, each.offset), each)}
+        offsets = list(passing)
+        if wanted.keys is not None:
+            records = await self._read_records(key, offsets, wanted.deadline)
+            offsets = [record.offset for record in records if wanted.has_key_of(record)]
+        return [_FoundMessage(key, state, passing[offset], _message_id(key, offset)) for offset in offsets]
 
     async def _matching_dead_letters(
         self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _MessageFilter
@@ -682,7 +796,7 @@ class QueueContents(QueueAdmin):
             listed = by_offset[record.offset]
             if state == "dead":
                 listed = Listed(record.offset, letter.attempts, letter.reason, 0, "", listed.leader_epoch)
-            if wanted.matches(letter.id, listed.reason):
+            if wanted.matches(letter.id, listed) and wanted.has_key_of(record):
                 found.append(_FoundMessage(key, state, listed, letter.id))
         return found
 

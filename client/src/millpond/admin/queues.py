@@ -113,7 +113,7 @@ class QueueAdmin:
             dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
             order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
                 order.
-            fair: Share workers fairly by `"key"` or by `"header:NAME"`. Cannot be combined with `order`.
+            fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
             filter: An expression that selects the messages that the queue receives, such as
                 `"header:type = order"`.
             webhook: A URL to notify when a message fails permanently. Requires `webhook_secret`.
@@ -180,7 +180,7 @@ class QueueAdmin:
             dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
             order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
                 order.
-            fair: Share workers fairly by `"key"` or by `"header:NAME"`. Cannot be combined with `order`.
+            fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
             filter: An expression that selects the messages that the queue receives, such as
                 `"header:type = order"`.
             webhook: A URL to notify when a message fails permanently. Requires `webhook_secret`.

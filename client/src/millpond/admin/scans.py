@@ -91,6 +91,7 @@ class ScanAdmin(QueueContents):
         state: State | None = None,
         since: int | datetime | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
+        oldest_first: bool = False,
         after: Cursor | None = None,
         each: int = 100,
         timeout: Duration | None = None,
@@ -109,6 +110,7 @@ class ScanAdmin(QueueContents):
             id: Scan only where the message with this ID can be. That includes the dead-letter topics, so the
                 result may contain other dead letters too. The ID of a dead letter's own record, such as
                 `emails.dlq-0-3`, narrows the scan to that record.
+            oldest_first: Return dead letters oldest first too, so that a redrive by pages keeps their order.
             after: The cursor from the previous page's `Scan.rest`. `None` starts a new scan.
             each: Maximum messages per partition in one page.
             timeout: Seconds to wait. `None` uses the client's timeout.
@@ -132,6 +134,7 @@ class ScanAdmin(QueueContents):
         async def scan(part: str, cursor: Cursor | None) -> Scan[QueueMessage]:
             its = next(each for each in STATES if each == part)
             keys = letters if its == "dead" else [*others, *letters]  # redriven letters have any state
+            backward = its == "dead" and not oldest_first
             if cursor is None:
                 starts = await self._start_offsets(keys, wanted)
                 spans = _narrowed(await self._spans_from(starts, wanted.deadline), letters, id)
@@ -142,10 +145,10 @@ class ScanAdmin(QueueContents):
                 reading = _Reading(
                     group_in(key.topic, group), key, its, key in letters, len(spans), wanted.deadline
                 )
-                return await self._read_queue(reading, span, count)
+                return await self._read_queue(reading, span, count, backward=backward)
 
             pieces = await _of_each(spans, each, read)
-            return merged(spans, pieces, lambda message: message.record, backward=its == "dead")
+            return merged(spans, pieces, lambda message: message.record, backward=backward)
 
         return await in_turn(STATES if state is None else (state,), after, scan)
 
@@ -196,12 +199,12 @@ class ScanAdmin(QueueContents):
             key: (max(start, logs[key].log_start), logs[key].high_watermark) for key, start in starts.items()
         }
 
-    async def _read_queue(self, reading: _Reading, span: Span, count: int) -> tuple[list[QueueMessage], Span]:
-        """Read the first messages of a span, or for dead letters the last ones. Also return the span that is
-        left.
-        """
+    async def _read_queue(
+        self, reading: _Reading, span: Span, count: int, *, backward: bool
+    ) -> tuple[list[QueueMessage], Span]:
+        """Read the first messages of a span, or `backward` the last ones, and return what is left too."""
         start, end = span
-        if reading.state != "dead":
+        if not backward:
             messages, reached = await self._read_listed(reading, span, count)
             return messages, (reached, end)
         oldest = await self._list(reading, start, 1)  # skip the offsets before the oldest dead letter

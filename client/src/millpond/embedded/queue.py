@@ -630,6 +630,7 @@ class Queue:
         *,
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as on a cluster
         key: bytes | None = None,
@@ -645,10 +646,11 @@ class Queue:
             since: Select only messages dead-lettered at or after this time, given as a timezone-aware
                 `datetime` or in milliseconds since the Unix epoch.
             reason: Select only messages whose failure reason contains this string.
+            keys: Select only messages with one of these keys.
             limit: The maximum number of messages to select. None means no limit.
             id: Select only the message with this ID, such as `"queue-0-17"`.
             key: Redrive only the message that `Queue.find_message` returns for this key, if it is a dead
-                letter. Cannot be combined with `since`, `reason`, `limit` or `id`.
+                letter. Cannot be combined with another filter.
             dry_run: Count the messages without redriving them.
 
         Returns:
@@ -658,11 +660,11 @@ class Queue:
             UnknownGroup: The group has never had a worker. Not raised with `key`.
             InvalidConfig: A filter is invalid, or `key` is combined with another filter.
         """
-        wanted = Filter.of(since, reason, limit, id)
+        wanted = Filter.of(since, reason, limit, id, keys=keys)
         if key is None:
             return self._run(self._with_messages, self._messages.redrive_all, group, wanted, dry_run)
         if wanted != Filter():
-            raise InvalidConfig(key="key", reason="cannot be combined with since, reason, limit or id")
+            raise InvalidConfig(key="key", reason="cannot be combined with since, reason, keys, limit or id")
         return self._run(self._with_messages, self._messages.redrive, group, checked_key(key), dry_run)
 
     def purge(
@@ -672,6 +674,7 @@ class Queue:
         state: MessageState | None = None,
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as on a cluster
         dry_run: bool = False,
@@ -688,6 +691,7 @@ class Queue:
             since: Select only messages written or dead-lettered at or after this time, given as a
                 timezone-aware `datetime` or in milliseconds since the Unix epoch.
             reason: Select only messages whose latest failure reason contains this string.
+            keys: Select only messages with one of these keys.
             limit: The maximum number of messages to select. None means no limit.
             id: Select only the message with this ID, such as `"queue-0-17"`.
             dry_run: Count the messages without discarding them.
@@ -699,17 +703,19 @@ class Queue:
             UnknownGroup: The group has never had a worker.
             InvalidConfig: The state or a filter is invalid.
         """
-        wanted = Filter.of(since, reason, limit, id)
+        wanted = Filter.of(since, reason, limit, id, keys=keys)
         return self._run(self._with_messages, self._messages.purge, group, state, wanted, dry_run)
 
-    def describe(self, group: str) -> WorkCounts:
+    def describe(self, group: str, *, keys: Iterable[bytes] | None = None) -> WorkCounts:
         """Count a group's messages by state.
 
         Args:
             group: The name of the worker group. If it has never had a worker, the counts show what its first
                 worker will receive.
+            keys: Count only messages with one of these keys. `expired` still counts all keys.
         """
-        return self._run(self._with_messages, self._messages.count, group)
+        wanted = Filter.of(None, None, None, keys=keys)
+        return self._run(self._with_messages, self._messages.count, group, wanted)
 
     def peek(
         self,
@@ -718,6 +724,7 @@ class Queue:
         state: MessageState = "ready",
         since: int | datetime | None = None,
         reason: str | None = None,
+        keys: Iterable[bytes] | None = None,
         limit: int = 100,
         after: Mapping[TopicPartition, int] | None = None,
     ) -> list[MessageStatus]:
@@ -729,6 +736,7 @@ class Queue:
             since: Select only messages written or dead-lettered at or after this time, given as a
                 timezone-aware `datetime` or in milliseconds since the Unix epoch.
             reason: Select only messages whose latest failure reason contains this string.
+            keys: Select only messages with one of these keys.
             limit: The maximum number of messages to return, across all partitions.
             after: The offset at which to start in each partition. To get the next page, pass the offset after
                 each partition's last result.
@@ -744,7 +752,7 @@ class Queue:
             self._messages.peek,
             group,
             state,
-            Filter.of(since, reason, limit),
+            Filter.of(since, reason, limit, keys=keys),
             after or {},
         )
 

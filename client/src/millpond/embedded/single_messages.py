@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -20,6 +21,7 @@ from millpond._core.queue_messages import (
     MessageState,
     MessageStatus,
     cancellation_of,
+    checked_keys,
     newest,
     with_letter,
 )
@@ -80,20 +82,31 @@ class Filter(NamedTuple):
     reason: str | None = None
     limit: int | None = None
     id: str | None = None
+    keys: frozenset[bytes] | None = None
 
     @classmethod
     def of(
-        cls, since: int | datetime | None, reason: str | None, limit: int | None, name: str | None = None
+        cls,
+        since: int | datetime | None,
+        reason: str | None,
+        limit: int | None,
+        name: str | None = None,
+        *,
+        keys: Iterable[bytes] | None = None,
     ) -> Self:
         """Check the arguments of a call. Raises InvalidConfig, and as `milliseconds`."""
         if name is not None and place_of(name) is None:
             raise InvalidConfig(key="id", reason=f"{name!r} is not the id of a message, such as queue-0-17")
         if limit is not None and limit < 1:
             raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
-        return cls(None if since is None else milliseconds(since, "since"), reason, limit, name)
+        return cls(
+            None if since is None else milliseconds(since, "since"), reason, limit, name, checked_keys(keys)
+        )
 
     def matches(self, message: MessageStatus) -> bool:
-        """Whether the message has the id, the reason and the time."""
+        """Whether the message has the key, the id, the reason and the time."""
+        if self.keys is not None and message.record.key not in self.keys:
+            return False
         is_recent = message.record.timestamp >= (self.since_ms or 0)
         return is_recent and self.id in (None, message.id) and (self.reason or "") in message.reason
 
@@ -221,8 +234,15 @@ class SingleMessages:
     def _place_of(self, found: MessageStatus) -> int:
         return next(at for at, each in self._work.sources().items() if each.log.partition == found.record[:2])
 
-    def count(self, group: str) -> WorkCounts:
-        """Count a group's messages."""
+    def count(self, group: str, wanted: Filter) -> WorkCounts:
+        """Count a group's messages that match. `expired` counts all, since those are no longer listed."""
+        counts = self._count_all(group)
+        if wanted == Filter():
+            return counts
+        states = Counter[str](each.state for _, each in self._matching(group, list(_LISTED), wanted, {}))
+        return replace(counts, **{state: states[state] for state in _LISTED})
+
+    def _count_all(self, group: str) -> WorkCounts:
         describe = partial(administration.describe, now_ms=_now_ms())
         found = {place: self._work.read(group, place, describe) for place in self._work.sources()}
         dead = sum(each.dead for each in found.values())

@@ -529,6 +529,7 @@ class Admin:
         id: Scan only where the message with this ID can be. That includes the dead-letter topics, so the
             result may contain other dead letters too. The ID of a dead letter's own record, such as
             `emails.dlq-0-3`, narrows the scan to that record.
+        oldest_first: Return dead letters oldest first too, so that a redrive by pages keeps their order.
         after: The cursor from the previous page's `Scan.rest`. `None` starts a new scan.
         each: Maximum messages per partition in one page.
         timeout: Seconds to wait. `None` uses the client's timeout.
@@ -789,7 +790,7 @@ class Admin:
         dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
         order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
             order.
-        fair: Share workers fairly by `"key"` or by `"header:NAME"`. Cannot be combined with `order`.
+        fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
         filter: An expression that selects the messages that the queue receives, such as
             `"header:type = order"`.
         webhook: A URL to notify when a message fails permanently. Requires `webhook_secret`.
@@ -827,7 +828,7 @@ class Admin:
         dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
         order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
             order.
-        fair: Share workers fairly by `"key"` or by `"header:NAME"`. Cannot be combined with `order`.
+        fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
         filter: An expression that selects the messages that the queue receives, such as
             `"header:type = order"`.
         webhook: A URL to notify when a message fails permanently. Requires `webhook_secret`.
@@ -898,7 +899,7 @@ class Admin:
         UnknownTopic: The topic does not exist.
     """
     describe_queue = _as_blocking(asyncio_admin.Admin.describe_queue)
-    """Count a queue's messages by state, and list its workers.
+    """Count a queue's messages by state, and list its workers and blocked keys.
 
     The counts can be half a second old. In an ordered queue, messages blocked behind a failed one count
     as `waiting`.
@@ -907,6 +908,8 @@ class Admin:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
         priority: Count only messages of this priority. `None` counts all priorities.
+        keys: Restrict `ready`, `leased`, `waiting`, `dead` and `blocked` to messages with these keys. The
+            call then reads the backlog.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:
@@ -940,6 +943,7 @@ class Admin:
         since: Only messages written (or dead-lettered) at or after this time: a timezone-aware
             `datetime`, or milliseconds since the Unix epoch.
         reason: Only messages whose latest failure reason contains this text.
+        keys: Only messages with one of these keys.
         limit: The maximum number of messages to return.
         after: The offset to start at in each partition. To get the next page, pass the offset after the
             last message returned from each.
@@ -1075,6 +1079,7 @@ class Admin:
         since: Only messages written at or after this time: a timezone-aware `datetime`, or milliseconds
             since the Unix epoch.
         reason: Only messages whose latest failure reason contains this text.
+        keys: Only messages with one of these keys.
         id: Only the message with this ID, such as `emails-0-17`.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait. `None` uses the client's timeout.
@@ -1085,7 +1090,6 @@ class Admin:
     Raises:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
-        InvalidRequest: The queue is ordered and has workers. Stop them first.
         OperationTimeout: The call did not finish in time. Repeat it for the remaining messages.
     """
     replay = _as_blocking(asyncio_admin.Admin.replay)
@@ -1123,7 +1127,8 @@ class Admin:
     """Redeliver dead letters to the queue's workers.
 
     Without filters, all of the queue's dead letters are redriven. Nothing is copied, and other groups do
-    not receive them. A message that fails permanently again becomes a dead letter again.
+    not receive them. A message that fails permanently again becomes a dead letter again. In an
+    ordered queue, a key's redriven messages run one at a time, in the order in which they failed.
 
     Args:
         topic: The name of the queue's topic.
@@ -1131,10 +1136,11 @@ class Admin:
         since: Only messages dead-lettered at or after this time: a timezone-aware `datetime`, or
             milliseconds since the Unix epoch.
         reason: Only messages whose latest failure reason contains this text.
+        keys: Only messages with one of these keys.
         limit: The maximum number of messages to redrive. `None` means no limit.
         id: Only the message with this ID, such as `emails-0-17`.
         key: Redrive only the message that `find_message` returns for this key, without reading the other
-            dead letters. Cannot be combined with `since`, `reason`, `limit` or `id`.
+            dead letters. Cannot be combined with another filter.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -1159,6 +1165,7 @@ class Admin:
         since: Only messages written (or dead-lettered) at or after this time: a timezone-aware
             `datetime`, or milliseconds since the Unix epoch.
         reason: Only messages whose latest failure reason contains this text.
+        keys: Only messages with one of these keys.
         limit: The maximum number of messages to purge. `None` means no limit.
         id: Only the message with this ID, such as `emails-0-17`.
         dry_run: Count the messages without changing anything.

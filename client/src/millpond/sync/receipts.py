@@ -43,7 +43,8 @@ class Receipts:
     """Receive and lease messages from a work queue.
 
     Settle each message with `Receipts.settle` before its lease expires. Otherwise, the attempt counts as
-    failed, and the message is redelivered.
+    failed, and the message is redelivered. An ordered queue delivers a key's next message only after the
+    previous one is settled.
 
     Args:
         topic: The name of an existing topic.

@@ -15,7 +15,7 @@ from millpond_gateway.http.failures import AffectedFailures, FailureGroups, Fail
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Time, milliseconds_of
 from millpond_gateway.http.pages import After, Next, Rows, encode_opaque
-from millpond_gateway.http.routes.queues import OfGroup, QueuedMessage, State, resolve_queue
+from millpond_gateway.http.routes.queues import OfKey, QueuedMessage, State, resolve_queue
 from millpond_gateway.http.steps import (
     Counted,
     JsonField,
@@ -29,7 +29,7 @@ from millpond_gateway.http.steps import (
 from millpond_gateway.http.values import message_of
 
 
-class MessageFilter(OfGroup, kw_only=True, forbid_unknown_fields=True):
+class MessageFilter(OfKey, kw_only=True, forbid_unknown_fields=True):
     """Which messages of a queue. Without a `state`: the dead letters, or with an `id` all states."""
 
     state: State | None = None
@@ -85,6 +85,8 @@ def _failure_of(message: QueueMessage) -> str | None:
 def _matches(wanted: MessageFilter, message: QueueMessage, decoded: bytes | None) -> bool:
     if wanted.id is not None and wanted.id not in (message.id, _ref_of(message)):
         return False
+    if wanted.keys is not None and message.record.key not in wanted.keys:
+        return False
     if wanted.failure is not None and wanted.failure != _failure_of(message):
         return False
     return has_field(wanted.field, decoded or message.record.value) and has_text(
@@ -100,7 +102,9 @@ async def _matching(
     return list(compress(messages, await verdicts(pairs, lambda pair: _matches(wanted, *pair))))
 
 
-async def _walk(gateway: Gateway, call: HttpCall, default: State | None) -> tuple[Walk[QueueMessage], str]:
+async def _walk(
+    gateway: Gateway, call: HttpCall, default: State | None, *, oldest_first: bool = False
+) -> tuple[Walk[QueueMessage], str]:
     """Return the scan that a request asks for, and the queue's group. `default` is the state to scan if the
     request names none; None stands for all states.
     """
@@ -110,7 +114,14 @@ async def _walk(gateway: Gateway, call: HttpCall, default: State | None) -> tupl
     since = milliseconds_of(wanted.since, "since")
     walk = Walk(
         lambda cursor, each: admin.scan_queue(
-            topic, group, state=state, since=since, id=wanted.id, after=cursor, each=each
+            topic,
+            group,
+            state=state,
+            since=since,
+            id=wanted.id,
+            oldest_first=oldest_first,
+            after=cursor,
+            each=each,
         ),
         wanted.after,
     )
@@ -202,7 +213,11 @@ async def change_queue(gateway: Gateway, call: HttpCall) -> AffectedFailures:
     reach = Reach.of(wanted.counted)
     with gateway.readers.count_reader():
         is_in_any_state = wanted.id is not None and wanted.action == "purge"
-        walk, group = await _walk(gateway, call, None if is_in_any_state else "dead")
+        # Workers start on each page as soon as it is redriven, so the order of the pages is that of the runs.
+        oldest_first = wanted.action == "retry" and wanted.id is None
+        walk, group = await _walk(
+            gateway, call, None if is_in_any_state else "dead", oldest_first=oldest_first
+        )
         if wanted.dry_run and _is_for_all(wanted):
             return await _count_all(gateway, call.path.topic, group, wanted.state or "dead")
         async for messages in walk.all():

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_
 
 import msgspec
 
-from millpond.admin import Admin
-from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
+from millpond.admin import Admin, queue_contents
+from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueListing, QueueSettings
 from millpond.errors import InvalidRequest, UnknownGroup
 from millpond_gateway.http.gateway import Gateway
@@ -32,7 +32,7 @@ from millpond_gateway.http.pages import (
     page_of,
 )
 from millpond_gateway.http.readers import count_fitting
-from millpond_gateway.http.values import Message, messages_of
+from millpond_gateway.http.values import Message, Text, json_of, messages_of
 from millpond_gateway.shared.queue_settings import JSON_TYPES
 
 PEEK_STEP: Final = 100
@@ -41,7 +41,19 @@ limited.
 """
 
 
-if TYPE_CHECKING:  # at run time, these two get a field for each queue setting of the SDK
+class BlockedKey(msgspec.Struct, kw_only=True):
+    """A key whose first message, written at `timestamp`, has failed, and is retried at `due`."""
+
+    key: Text
+    id: str
+    timestamp: int
+    attempts: int
+    reason: str
+    due: int
+
+
+if TYPE_CHECKING:  # at run time, these get their fields from the SDK
+    _Description = msgspec.Struct
     _Changes = msgspec.Struct
     _Values = msgspec.Struct
 else:
@@ -51,6 +63,15 @@ else:
         kw_only=True,
     )
     _Values = msgspec.defstruct("Values", [*get_type_hints(QueueSettings).items()], kw_only=True)
+    _Description = msgspec.defstruct(
+        "Description", [*get_type_hints(queue_contents.QueueDescription).items()], kw_only=True
+    )
+
+
+class QueueDescription(_Description, kw_only=True):
+    """A work queue's message counts and workers, and the keys that are blocked longest."""
+
+    blocked: list[BlockedKey]
 
 
 class Settings(_Changes, kw_only=True, forbid_unknown_fields=True):
@@ -103,7 +124,18 @@ class PageOfQueues(Page, kw_only=True, forbid_unknown_fields=True):
 State = Literal["ready", "leased", "waiting", "dead"]
 
 
-class Chosen(OfGroup, kw_only=True, forbid_unknown_fields=True):
+class OfKey(OfGroup, kw_only=True, forbid_unknown_fields=True):
+    """Which of the queues on a topic, and which of its keys."""
+
+    key: Annotated[str | None, msgspec.Meta(description="Only messages with exactly this key.")] = None
+
+    @property
+    def keys(self) -> list[bytes] | None:
+        """The selection as the SDK takes it."""
+        return None if self.key is None else [self.key.encode()]
+
+
+class Chosen(OfKey, kw_only=True, forbid_unknown_fields=True):
     """Which messages of a queue: written or dead `since` a time, with this text in their `reason`."""
 
     state: State | None = None
@@ -125,8 +157,8 @@ class ChosenById(Chosen, kw_only=True, forbid_unknown_fields=True):
     dry_run: bool = False
 
 
-class Retried(OfGroup, kw_only=True, forbid_unknown_fields=True):
-    """Which failed messages: all, those with this text in their `reason`, or one by its id."""
+class Retried(OfKey, kw_only=True, forbid_unknown_fields=True):
+    """Which failed messages: all, those with this `key` or this text in their `reason`, or one by its id."""
 
     reason: str | None = None
     id: str | None = None
@@ -253,7 +285,10 @@ async def resume_queue(gateway: Gateway, call: HttpCall) -> None:
 async def describe_queue(gateway: Gateway, call: HttpCall) -> QueueDescription:
     """Count the messages of a queue, and describe its workers."""
     admin, topic, group = await resolve_queue(gateway, call)
-    return await admin.describe_queue(topic, group)
+    found = (await admin.describe_queue(topic, group, keys=call.query.keys)).as_dict()
+    for blocked in found["blocked"]:
+        blocked["key"] = json_of(blocked["key"])
+    return msgspec.convert(found, QueueDescription)
 
 
 async def count_by_priority(gateway: Gateway, call: HttpCall) -> Priorities:
@@ -287,6 +322,7 @@ async def peek(gateway: Gateway, call: HttpCall) -> QueuedMessages:
             state=wanted.state or "ready",
             since=milliseconds_of(wanted.since, "since"),
             reason=wanted.reason,
+            keys=wanted.keys,
             limit=asked,
             after=flatten_offsets(before),
         )
@@ -336,6 +372,7 @@ async def redrive(gateway: Gateway, call: HttpCall) -> Changed:
         group,
         since=milliseconds_of(wanted.since, "since"),
         reason=wanted.reason,
+        keys=wanted.keys,
         limit=wanted.limit,
         id=wanted.id,
         dry_run=wanted.dry_run,
@@ -344,10 +381,12 @@ async def redrive(gateway: Gateway, call: HttpCall) -> Changed:
 
 
 async def retry_now(gateway: Gateway, call: HttpCall) -> Changed:
-    """End the retry delay of failed messages. The workers of an ordered queue have to be stopped first."""
+    """End the retry delay of failed messages."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: Retried = call.query
-    count = await admin.retry_now(topic, group, reason=wanted.reason, id=wanted.id, dry_run=wanted.dry_run)
+    count = await admin.retry_now(
+        topic, group, reason=wanted.reason, keys=wanted.keys, id=wanted.id, dry_run=wanted.dry_run
+    )
     return Changed(count=count)
 
 
@@ -370,6 +409,7 @@ async def purge(gateway: Gateway, call: HttpCall) -> Changed:
         state=wanted.state,
         since=milliseconds_of(wanted.since, "since"),
         reason=wanted.reason,
+        keys=wanted.keys,
         limit=wanted.limit,
         id=wanted.id,
         dry_run=wanted.dry_run,
@@ -381,7 +421,7 @@ _QUEUE = "/v1/queues/{topic}"
 OPERATIONS = (
     Operation(method="GET", path="/v1/queues", run=list_queues, query=PageOfQueues, answer=Queues),
     Operation(method="POST", path="/v1/queues", run=create_queue, body=NewQueue, answer=Queue, status=201),
-    Operation(method="GET", path=_QUEUE, run=describe_queue, query=OfGroup, answer=QueueDescription),
+    Operation(method="GET", path=_QUEUE, run=describe_queue, query=OfKey, answer=QueueDescription),
     Operation(method="DELETE", path=_QUEUE, run=delete_queue, query=OfGroup, status=204),
     Operation(method="GET", path=f"{_QUEUE}/messages", run=peek, query=PageOfChosen, answer=QueuedMessages),
     Operation(method="GET", path=f"{_QUEUE}/workers", run=workers, query=PageOfGroup, answer=Workers),

@@ -55,7 +55,7 @@ class QueueSettings(AsDict):
     """A URL that is notified when a message fails permanently. Its secret is never shown."""
     fair: str | None = None
     """What to share workers fairly by: `"key"` or `"header:NAME"`. Messages with different values take turns.
-    Cannot be combined with `order`.
+    In an ordered queue, `fair` and `order` must both be `"key"`.
     """
     filter: str | None = None
     """An expression that selects the messages that the queue receives, such as

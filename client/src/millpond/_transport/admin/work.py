@@ -55,6 +55,11 @@ class Listed(NamedTuple):
     worker: str
     leader_epoch: int | None = None
 
+    @property
+    def awaits_retry(self) -> bool:
+        """Whether the message has failed, and its next attempt is not due yet."""
+        return bool(self.failures and self.due)
+
 
 class Seen(NamedTuple):
     """Where a message was seen, and in which leader epoch if that is known.

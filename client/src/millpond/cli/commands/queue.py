@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -24,7 +25,7 @@ from millpond.errors import InvalidConfig, MillpondError
 
 if TYPE_CHECKING:
     from millpond.admin.activity import QueueFigures
-    from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
+    from millpond.admin.queue_contents import BlockedKey, QueueDescription, QueueMessage, QueueWorker
     from millpond.admin.queues import QueueListing
     from millpond.client import Client
 
@@ -59,6 +60,12 @@ def _parse_since(
         raise click.BadParameter(str(error)) from None
 
 
+def _parse_keys(
+    _context: click.Context, _parameter: click.Parameter, texts: Sequence[str]
+) -> list[bytes] | None:
+    return [os.fsencode(text) for text in texts] or None
+
+
 def _combine_options(*options: Decorator) -> Decorator:
     return lambda command: reduce(lambda made, option: option(made), reversed(options), command)
 
@@ -66,11 +73,20 @@ def _combine_options(*options: Decorator) -> Decorator:
 _OF_GROUP: Final = click.option(
     "--group", metavar="GROUP", help="Worker group.  [default: the topic's only group]"
 )
+_KEYS: Final = click.option(
+    "--key",
+    "keys",
+    multiple=True,
+    callback=_parse_keys,
+    metavar="KEY",
+    help="Only messages with this key. Can be repeated.",
+)
 _FILTERS: Final = _combine_options(
     click.option("--since", callback=_parse_since, metavar="TIME", help="Only messages newer than TIME."),
     click.option(
         "--reason", metavar="TEXT", help="Only messages whose latest error contains TEXT (case-sensitive)."
     ),
+    _KEYS,
 )
 _ID: Final = click.option(
     "--id", "message_id", metavar="ID", help="Only the message with this ID, such as emails-0-17."
@@ -191,9 +207,10 @@ def _changed_settings(settings: QueueSettings) -> str:
 @command.command("describe")
 @click.argument("topic")
 @_OF_GROUP
+@_KEYS
 @common
-def describe(common: CommonOptions, topic: str, group: str | None) -> None:
-    """Show message counts and workers for the queues on TOPIC.
+def describe(common: CommonOptions, topic: str, group: str | None, keys: list[bytes] | None) -> None:
+    """Show message counts, workers and the longest-blocked keys for the queues on TOPIC.
 
     Messages are ready for delivery, leased to workers, or waiting for a retry. Dead letters have failed
     permanently; use `redrive` to redeliver them. Until the queue's filter has checked every message, the
@@ -208,13 +225,13 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
         groups = [group] if group else [each.group for each in await client.admin.list_queues(topic)]
         if not groups and not common.as_objects:
             print(_no_queue(client, topic))
-        described = [await client.admin.describe_queue(topic, each) for each in groups]
+        described = [await client.admin.describe_queue(topic, each, keys=keys) for each in groups]
         return described, [each for each in await _measure(common, client, topic) if each.group in groups]
 
     found, measured = with_client(common, work)
     if common.as_objects:
         for each in found:
-            common.print_object(each.as_dict())
+            common.print_object(_description_object(each))
         return
     if not found:
         return
@@ -245,7 +262,20 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
     if reasons:
         print()
         print_table(("GROUP", "FAILURES", "REASON"), reasons)
+    if blocked := [(each.group, *_blocked_row(key)) for each in found for key in each.blocked]:
+        print()
+        print_table(("GROUP", "BLOCKED-KEY", "ID", "FAILURES", "NEXT-RETRY", "REASON"), blocked)
     readers.print_failing(measured)
+
+
+def _description_object(queue: QueueDescription) -> dict[str, Any]:
+    fields = queue.as_dict()
+    return fields | {"blocked": [each | {"key": json_of(each["key"])} for each in fields["blocked"]]}
+
+
+def _blocked_row(blocked: BlockedKey) -> tuple[object, ...]:
+    due = datetime.fromtimestamp(blocked.due / 1000, UTC).isoformat(timespec="seconds")
+    return _value_preview(blocked.key), blocked.id, blocked.attempts, due, blocked.reason
 
 
 def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
@@ -415,11 +445,11 @@ def retry(
 ) -> None:
     """Retry failed messages now, instead of after their retry delay.
 
-    The attempt counts toward the retry limit. If the queue is ordered, stop its workers first. For dead
-    letters, use `redrive`.
+    The attempt counts toward the retry limit. For dead letters, use `redrive`.
 
     Examples:
       millpond queue retry emails
+      millpond queue retry webhooks --key acme
       millpond queue retry emails --reason ConnectionRefusedError --dry-run
     """
 

@@ -1,14 +1,14 @@
 // One work queue: its counts, a list for each state, its failures and its workers.
 import {
-  Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs, Time,
-  url, useData, useQuery, useRights, useTab,
+  Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Table, Tabs,
+  Time, url, useData, useQuery, useRights, useTab,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { Failures } from "./failures.js";
 import { History } from "./history.js";
 import { messageFields } from "./messages.js";
 import { isAtDepth, Pause, QueueState } from "./queues.js";
-import { Reruns } from "./reruns.js";
+import { Reruns, RetryNow } from "./reruns.js";
 import { Workers } from "./workers.js";
 
 const STATES = {
@@ -41,12 +41,13 @@ export function MessageActions({ topic, filter, suffix = "", ...rest }) {
 function Messages({ topic, group, state, total }) {
   const [query] = useQuery();
   const allowed = useRights()("administer", "group", group);
-  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure, field: query.field }];
-  const isFiltered = Boolean(text || query.failure || query.field);
+  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure, field: query.field, key: query.key }];
+  const isFiltered = Boolean(text || query.failure || query.field || query.key);
   const hasFailed = state === "dead" || state === "waiting";
   const columns = [
     { label: "Message", cell: (row) => html`<a class="short" href=${href(["queues", topic, group, row.ref])}>${row.id}</a>` },
     { label: state === "dead" ? "Dead-lettered" : "Written", cell: (row) => html`<${Time} at=${row.message.timestamp} />` },
+    { label: "Key", cell: (row) => html`<span class="short"><${Preview} value=${row.message.key} /></span>` },
     { label: "Value", wide: true, cell: (row) => html`<${Preview} value=${valueOf(row.message)} />` },
     hasFailed && { label: "Reason", wide: true, cell: (row) => html`<${Preview} value=${row.reason} />` },
     hasFailed && { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
@@ -54,8 +55,9 @@ function Messages({ topic, group, state, total }) {
     state === "leased" && { label: "Worker", cell: (row) => html`<span class="short">${row.worker}</span>` },
     allowed && { label: "", cell: (row) => html`<${MessageActions} topic=${topic} filter=${{ group, state, id: row.ref }} which=${row.id} small />` },
   ].filter(Boolean);
-  const which = [text && `that contain “${text}”`, query.field && `with the field ${query.field}`].filter(Boolean).join(", ");
+  const which = [query.key && `with the key “${query.key}”`, text && `that contain “${text}”`, query.field && `with the field ${query.field}`].filter(Boolean).join(", ");
   const tools = total > 0 && html`
+    <${Filter} name="key" type="text" label="Key" />
     <${Filter} name="field" type="text" label="JSON field" placeholder="JSON field: user.id=7" />
     <${MessageActions} topic=${topic} filter=${{ ...chosen, text }} suffix=${isFiltered ? " matching" : " all"} which=${which && `Only those ${which}.`} />`;
   return html`
@@ -86,6 +88,24 @@ function Settings({ topic, group }) {
     queues.filter((each) => each.group === group).map((queue) => html`<${Facts} items=${facts(queue)} />`)}<//><//>`;
 }
 
+// A key's retry goes by the ID of its failed message, which also works for keys that are not text.
+function BlockedKeys({ queue }) {
+  const { topic, group } = queue;
+  const key = (row) => html`<${Preview} value=${row.key} />`;
+  const isText = (row) => typeof row.key === "string" && row.key !== "";
+  const columns = [
+    { label: "Key", cell: (row) => (isText(row) ? html`<a class="short" href=${href(["queues", topic, group], { tab: "waiting", key: row.key })}>${key(row)}</a>` : key(row)) },
+    { label: "Written", cell: (row) => html`<${Time} at=${row.timestamp} />` },
+    { label: "Reason", wide: true, cell: (row) => html`<${Preview} value=${row.reason} />` },
+    { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
+    { label: "Next attempt", cell: (row) => html`<${Time} at=${row.due} />` },
+    { label: "", cell: (row) => html`<${RetryNow} queue=${queue} id=${row.id} small />` },
+  ];
+  return html`<${Card} title="Keys blocked longest">
+    <${Table} label="Keys blocked longest" columns=${columns} rows=${queue.blocked} rowKey=${(row) => row.id} />
+  <//>`;
+}
+
 function Summary({ queue }) {
   const { topic, group } = queue;
   const tiles = Object.entries(STATES).map(([tab, { label, note }]) => ({
@@ -93,6 +113,7 @@ function Summary({ queue }) {
   }));
   return html`
     <${Stats} items=${[...tiles, { label: "Oldest", value: duration(queue.oldest_seconds || null), note: "not yet settled" }]} />
+    ${queue.blocked.length > 0 && html`<${BlockedKeys} queue=${queue} />`}
     <${History} topic=${topic} group=${group} charts=${["work", "backlog", "wait"]} />
     <${Settings} topic=${topic} group=${group} />`;
 }

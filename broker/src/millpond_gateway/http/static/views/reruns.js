@@ -22,9 +22,9 @@ function Replay({ topic, group, close }) {
 // Ends the retry delay of a queue's failed messages, or of the one with this `id`.
 export const retryNow = ({ topic, group, id }) => api("POST", url`/v1/queues/${topic}/retry-now`, { query: { group, id } });
 
-export function RetryNow({ queue: { topic, group, waiting }, noun = "message", ...button }) {
+export function RetryNow({ queue: { topic, group, waiting }, id, noun = "message", ...button }) {
   const allowed = useRights()("administer", "group", group) && waiting > 0;
-  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${() => retryNow({ topic, group })}
+  return html`<${Action} ...${button} label="Retry now" allowed=${allowed} run=${() => retryNow({ topic, group, id })}
     done=${({ count }) => `Retrying ${plural(count, noun)}.`} />`;
 }
 
