@@ -67,6 +67,8 @@ class Registering(BaseTaskBackend):
             options["aliases"] = [f"{each}@{self.alias}" for each in first.info.aliases]
             if (own := _register(name, task, options, type(self))).settings.limit == first.settings.limit:
                 own.slot_of = first.slot_of  # type: ignore[method-assign] # they share their slots
+            if own.info.rate == first.info.rate:
+                own._lane = first._lane  # noqa: SLF001 - as in `counted_together`
         return app.tasks[name]
 
     def _home_of(self, task: Task[Any, Any]) -> Registering:
@@ -167,6 +169,7 @@ def _import_task(name: str) -> None:
                 }
                 own = _register(name, task, options, type(next(_backends())))
                 own.slot_of = app.tasks[usual].slot_of  # type: ignore[method-assign] # they share their slots
+                own._lane = app.tasks[usual]._lane  # noqa: SLF001 - and their lane
     except Exception as error:  # of the project's code; the job waits for a release that fixes it
         _log.warning("the task %s cannot be imported: %r", name, error)
 

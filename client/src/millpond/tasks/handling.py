@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import Pause, TaskCall, key_of, lane_of, order_of
+from millpond._jobs.call import Pause, TaskCall, key_of, order_of
 from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.status import Progress, Status
 from millpond.tasks._rules.attempts import (
@@ -81,8 +81,9 @@ def _corrections(task: Task[Any, Any], call: TaskCall) -> tuple[str, str]:
     its task needs (rules J21 and J22). Raises InvalidArguments.
     """
     order = "" if call.order else order_of(task.info, bytes(call.arguments))
-    is_outside_lock = task.settings.has_lock and call.lane != lane_of(task.info)
-    return order, lane_of(task.info) if is_outside_lock else ""
+    lane = task._lane  # noqa: SLF001 - it is not for programs
+    is_outside_lock = task.settings.has_lock and call.lane != lane
+    return order, lane if is_outside_lock else ""
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
@@ -105,6 +106,8 @@ def _without_unlocking(outcome: AttemptOutcome, task: Task[Any, Any], call: Task
     """
     pause = outcome.pause
     if pause is None or pause.kind == "step" or call.is_resumed or not task.settings.has_lock:
+        return outcome
+    if not pause.name:  # the job does not wait, and only goes on with a new message
         return outcome
     reason = (
         f"the job would release the lock of {task.name} to wait in its step {pause.name!r}."

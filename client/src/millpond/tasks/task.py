@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 
 from msgspec import Raw, Struct, json, structs
 
-from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, encode, key_of
+from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, encode, key_of, lane_of
 from millpond._jobs.ids import beside_key, beside_line
 from millpond.tasks._advice import missing_attribute, with_checked_options
 from millpond.tasks._raised import running_job
@@ -546,6 +546,7 @@ class Task(Bound[P, R]):
         self.settings = settings_of(function, default_name(function), options)
         self.name = self.settings.info.name
         """The name that identifies the task to workers."""
+        self._lane = lane_of(self.settings.info)
         self.is_async = inspect.iscoroutinefunction(
             inspect.unwrap(function, stop=inspect.iscoroutinefunction)
         )

@@ -412,7 +412,8 @@ class Worker:
             declare = partial(declaration_of, has_outbox=bool(self._app.outboxes))
             declarations = [declare(self._app.tasks[info.name]) for info in self._infos]
             code = _release_of(self._app, encode(declarations))
-            release = Declarer(backend, code, declarations, self._queues, _log.warning)
+            is_alone = self._app.directory is not None
+            release = Declarer(backend, code, declarations, self._queues, _log.warning, is_alone=is_alone)
             await release.declare()
             await open_new_lanes()
             self._obstacle = ""

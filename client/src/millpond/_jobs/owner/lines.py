@@ -136,6 +136,9 @@ def turn(change: Change, command: Turn) -> Answer:
     """
     status = load(change, command.job)
     ticket = None if status is None else owned_of(status).ticket
+    spent = () if status is None else owned_of(status).spent_tickets
+    if any(it.id == command.ticket and it.state == "lent" for it in spent):  # descendants still use its turn
+        return Done()
     if status is None or ticket is None or ticket.id != command.ticket:
         return Vacated()
     if ticket.state != "first":

@@ -79,7 +79,11 @@ class Declarer:
         tasks: Sequence[Declaration],
         queues: Sequence[str] | None,
         warn: Callable[[str], None],
+        *,
+        is_alone: bool = False,
     ) -> None:
+        self._is_alone = is_alone
+        """Whether no other worker can be running, as in a directory."""
         self._port = port
         self._queues = None if queues is None else sorted(queues)
         self._code = STORES_STARTS + code
@@ -137,15 +141,18 @@ class Declarer:
         """Raise InvalidConfig while a living release keeps the lock of one of these tasks in another lane
         (rule J22). The error is retriable, so the worker starts once that release has stopped.
         """
-        locked = {name: task for task in self._tasks if task.has_lock for name in (task.name, *task.aliases)}
-        if not locked:
+        locked = {name: task for task in self._served if task.has_lock for name in (task.name, *task.aliases)}
+        if self._is_alone or not locked:
             return
         gone_ms = self._port.now_ms() - GONE_MS
         living = [
             name for name, it in known.releases.items() if max(it.speakers.values(), default=0) > gone_ms
         ]
-        for stored in await self._port.get([f"{_TASKS}:{name}" for name in living]):
+        lists = await self._port.get([f"{_TASKS}:{name}" for name in living])
+        for release, stored in zip(living, lists, strict=True):
             for other in _tasks_in(stored):
+                if not known.releases[release].serves(other.queue):
+                    continue
                 for name in locked.keys() & {other.name, *other.aliases}:
                     if other.has_lock is not False and lane_of(other) != lane_of(locked[name]):
                         raise _split_lock(locked[name])
