@@ -52,6 +52,7 @@ nav:
           - examples/sign-in/README.md
           - examples/unpaid-orders/README.md
           - examples/user-events/README.md
+          - examples/webhooks/README.md
   - Tasks:
       - Basics:
           - tasks/tasks.md
@@ -100,6 +101,7 @@ nav:
           - streams/work-queues.md
           - streams/retries.md
           - streams/priorities.md
+          - streams/keys.md
           - streams/routing.md
           - streams/scheduling.md
           - streams/requests.md

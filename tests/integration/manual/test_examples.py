@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -99,6 +100,39 @@ def test_events_of_each_user_are_applied_in_order(example: Example) -> None:
     example.run("follow.py", "--once")
     rows = example.query("users.db", "SELECT * FROM users")
     assert sorted(rows) == sorted((user, "new@example.com", "team") for user in users)
+
+
+@pytest.mark.parametrize("example", ["webhooks"], indirect=True)
+def test_a_customer_that_was_down_is_retried_alone_and_in_order(example: Example, sync_client) -> None:
+    def received(customer: str) -> list[str]:
+        log = example.directory / f"{customer}.log"
+        return log.read_text().split() if log.exists() else []
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    def queue(*words: str) -> str:
+        return example.run("-m", "millpond", "queue", *words)
+
+    (port,) = free_ports(1)
+    example.environment["PORT"] = str(port)
+    (example.directory / "acme.down").touch()
+    example.run("hooks.py", "acme", "created", "paid", "shipped")
+    example.run("hooks.py", "zenith", "created", "paid")
+    with example.running("customers.py"):
+        until(is_listening)
+        with example.running("-m", "millpond", "work", "webhooks", "hooks:deliver", "--group", "deliver"):
+            until(lambda: received("zenith") == ["created", "paid"])
+            until(lambda: sync_client.admin.describe_queue("webhooks", "deliver").waiting == 3)
+            until(lambda: sync_client.admin.describe_queue("webhooks", "deliver").blocked != ())
+            (blocked,) = json.loads(queue("describe", "webhooks", "-o", "json"))["blocked"]
+            assert (blocked["key"], blocked["attempts"], "503" in blocked["reason"]) == ("acme", 1, True)
+            assert f"acme {blocked['id']} 1" in " ".join(queue("describe", "webhooks").split())
+            assert queue("retry", "webhooks", "--key", "zenith") == "retried 0 messages\n"
+            (example.directory / "acme.down").unlink()
+            assert queue("retry", "webhooks", "--key", "acme") == "retried 1 message\n"
+            until(lambda: received("acme") == ["created", "paid", "shipped"])
 
 
 @pytest.mark.parametrize("example", ["sign-in"], indirect=True)
