@@ -69,7 +69,7 @@ async def empty_handlers(client: Client) -> str:
             times.append(time.monotonic())
 
         async with working(client, topic, note, concurrency=20):
-            await until(lambda times=times: len(times) >= 200_000)  # type: ignore[misc]
+            await until(lambda times=times: len(times) >= 200_000)  # type: ignore[misc]  # a default
         rates[keys] = round(len(times) / (times[-1] - times[0]))
     return f"messages a second by keys: {rates}"
 
@@ -147,10 +147,10 @@ async def blocked_keys(client: Client) -> str:
         topic = await filled(client, [-1 - number % 100_000 for number in range(10 * blocked)])
         async with working(client, topic, call, concurrency=20):
             await send(client, topic, [0])
-            await until(lambda counts=counts, blocked=blocked: counts[False] and counts[True] >= blocked)  # type: ignore[misc]
+            await until(lambda counts=counts, blocked=blocked: counts[False] and counts[True] >= blocked)  # type: ignore[misc]  # a default
             began = time.monotonic()
             await send(client, topic, [number % 1000 for number in range(100_000)])
-            await until(lambda counts=counts: counts[False] > 100_000)  # type: ignore[misc]
+            await until(lambda counts=counts: counts[False] > 100_000)  # type: ignore[misc]  # a default
             seconds.append(time.monotonic() - began)
     return f"healthy keys have {seconds[0] / seconds[1]:.2f} of their pace behind blocked ones"
 

@@ -314,7 +314,7 @@ func (w *worker) abandon(j *job) {
 	j.isAbandoned = true
 	w.abandoned++
 	if w.forget(j); j.isOrdered {
-		w.wake.raise() // its place is free for another message
+		w.vacate(j)
 	} else {
 		w.settle(j, j.lease.after(late))
 	}
@@ -330,8 +330,13 @@ var errGoexit = errors.New("the handler has called runtime.Goexit")
 
 func (w *worker) settle(j *job, result outcome) {
 	j.partition.outcomes = appendOutcome(j.partition.outcomes, result)
+	w.vacate(j)
+}
+
+// vacate lets another message take the place of this one.
+func (w *worker) vacate(j *job) {
 	if j.isSuspect {
-		w.isAlone = false
+		j.isSuspect, w.isAlone = false, false
 		w.idle.Broadcast()
 	}
 	w.wake.raise()

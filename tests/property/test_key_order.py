@@ -88,3 +88,15 @@ def test_a_message_begins_as_soon_as_those_before_it_with_its_key_are_settled(st
                 begins_at = order.begins_at()
                 assert begins_at is not None
                 assert begins_at <= at
+
+
+def test_a_message_that_comes_again_while_it_runs_is_begun_again_before_its_successors():
+    order = KeyOrder()
+    order.add(0, "k", "first")
+    assert order.begin(0.0) == ["first"]
+    order.add(0, "k", "again")
+    order.add(1, "k", "next")
+    order.settled(0)
+    assert order.begin(0.0) == ["again"]
+    order.settled(0)
+    assert order.begin(0.0) == ["next"]

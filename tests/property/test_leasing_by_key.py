@@ -36,7 +36,7 @@ def successors_follow_a_failure_that_is_not_stored(_self):
     return []
 
 
-def successors_stay_with_a_worker_that_takes_no_recalls(_self, _offsets):
+def successors_stay_with_a_worker_that_takes_no_recalls(_self, _records):
     pass
 
 

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from millpond.receipts import Outcome
 from tests.sim.cluster.script import play, within
 from tests.sim.cluster.sdk import SdkProcess
 
@@ -155,5 +156,16 @@ def test_a_death_counts_only_against_the_first_message_of_a_key():
                 attempts.append(message.attempt)
                 message.ack()
         assert attempts == [2, *[1] * 49]
+
+    play(story, brokers=1, voters=1)
+
+
+def test_messages_behind_a_failed_one_count_as_waiting_for_receivers_too():
+    async def story(_world, client):
+        await fill(client, [b"k"] * 2)
+        (first,) = await client.receipts.receive("hooks", "g", 10)
+        await client.receipts.settle([Outcome(first.receipt, "nack", HOUR)])
+        described = await client.admin.describe_queue("hooks", "g")
+        assert (described.ready, described.waiting) == (0, 2)
 
     play(story, brokers=1, voters=1)

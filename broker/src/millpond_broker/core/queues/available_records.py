@@ -561,9 +561,9 @@ class AvailableRecords:
         """Note that records are stored as done or dead, so that the next ones of their keys may follow."""
         self._placement.finish(parts)
 
-    def busy_behind(self, offset: int) -> Sequence[int]:
-        """Return the later records of this one's key that somebody may hold, in order."""
-        return self._placement.busy_behind(offset)
+    def busy_behind(self, records: OffsetSet) -> Sequence[int]:
+        """Return the records that somebody may hold behind these, with the same keys, in order."""
+        return self._placement.busy_behind(records)
 
     def key_of(self, offset: int) -> int:
         """Return a number that two open records share only if one has to wait for the other."""

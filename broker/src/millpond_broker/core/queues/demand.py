@@ -47,12 +47,12 @@ def count_limited(table: LeaseTable, now_ms: int) -> int:
 def _count_ordered_keys(table: LeaseTable) -> int | None:
     """Return how many records the order lets run side by side at most; None if no order is known.
 
-    Keys are read only while there are workers. Until then the answer is 1: that starts one worker, and the
+    Keys are read only while the queue is served. Until then the answer is 1: that starts one worker, and the
     keys are read once it has come.
     """
     if table.settings.order == "strict":
         return 1
-    if not table.workers:
+    if not table.is_served:
         deferred = table.progress.deferred
         had_ordered_workers = deferred.count > 0 and deferred.count_keys(ORDER) > 0
         if table.settings.order == "key" or had_ordered_workers:

@@ -143,6 +143,7 @@ class LeaseTable:
 
         self.workers: Final[dict[str, Worker]] = {}
         """The workers by id, including those that have time left to reconnect."""
+        self._has_receivers = False
         self.is_in_order = False
         """Whether the queue's settings or a worker ask for an order."""
         self._interrupted: dict[str, None] = {}
@@ -213,27 +214,32 @@ class LeaseTable:
 
         return count
 
-    # In the next four, records wait behind others only while there are workers. So a purge of a stopped
+    # In the next five, records wait behind others only while the queue is served. So a purge of a stopped
     # queue's waiting records takes only those that have failed.
+
+    @property
+    def is_served(self) -> bool:
+        """Whether the queue has workers, or callers without a stream have received from it."""
+        return bool(self.workers) or self._has_receivers
 
     def count_blocked(self, end: int, now_ms: int) -> int:
         """Count the deferred records before `end` that are not due, or wait behind a record that is not."""
-        if not self.workers:
+        if not self.is_served:
             return self.progress.deferred.count_not_due(now_ms, end)
         return self.records.count_blocked(end, now_ms)
 
     def blocked_successors(self, now_ms: int) -> Iterable[int]:
         """Return the open records that wait behind a record that is not due."""
-        return self.records.blocked_successors(now_ms) if self.workers else ()
+        return self.records.blocked_successors(now_ms) if self.is_served else ()
 
     def is_key_blocked(self, key: int, now_ms: int) -> bool:
         """Whether the deferred records of a key wait behind a record that is not due."""
-        return bool(self.workers) and self.records.is_key_blocked(key, now_ms)
+        return self.is_served and self.records.is_key_blocked(key, now_ms)
 
     @property
     def is_strictly_ordered(self) -> bool:
         """Whether each record waits behind all earlier ones."""
-        return bool(self.workers) and self.records.key_source == ONE_KEY
+        return self.is_served and self.records.key_source == ONE_KEY
 
     # --- the partition ----------------------------------------------------------------------------------
 
@@ -256,14 +262,18 @@ class LeaseTable:
         # The coordinator must be told too, or it would keep the state of these records for ever.
         self.changes.pending.settled += gone
         self.letters.drop_before(log_start)
-        self.records.settle_at_once(gone)
+        self._settle_at_once(gone)
         for part in gone:
             self.receipts.end(part)
         self.records.advance_next_offset(log_start)
 
+    def _settle_at_once(self, records: OffsetSet) -> None:
+        self._interrupt_holders_behind(records)
+        self.records.settle_at_once(records)
+
     def drop(self, records: OffsetSet) -> None:
         """Settle records regardless of who holds them. The caller adds them to the next step."""
-        self.records.settle_at_once(records)
+        self._settle_at_once(records)
         for offset in self.receipts.offsets():
             if offset in records:
                 self.receipts.end(Range(offset, offset + 1))
@@ -358,6 +368,7 @@ class LeaseTable:
     def admit(self, *, redriven_only: bool) -> bool:
         """Register a receive call that has no stream, and return whether it may get messages now."""
         self.records.note_consumer(begin=None, redriven_only=redriven_only)
+        self._has_receivers = True
         self._chooser.choose(self.settings)
         if self.settings.is_paused:
             return False
@@ -454,19 +465,16 @@ class LeaseTable:
         """Take back what waits in a worker behind the records that it has just failed or released."""
         answer = self.changes.withdraw_answer()
         assert isinstance(answer, Settled), "it was just concluded"
-        again = OffsetSet(answer.dead).missing(*settlement.records)
-        later = {
-            each for part in again for offset in range(*part) for each in self.records.busy_behind(offset)
-        }
-        successors = self._successors_at(worker, sorted(later)) if later else []
+        later = self.records.busy_behind(OffsetSet(OffsetSet(answer.dead).missing(*settlement.records)))
+        successors = self._successors_at(worker, later) if later else []
         for held, part in successors:
             self._give_back(held, part, is_fresh=held.lease.is_fresh)
             self._remove_lease_if_empty(worker, held)
         self.changes.answer_when_stored(answer._replace(recalled=[part for _, part in successors]))
 
-    def _interrupt_holders_behind(self, offsets: Iterable[int]) -> None:
-        """Interrupt the workers that still hold successors of these records, which have come back."""
-        later = sorted({each for offset in offsets for each in self.records.busy_behind(offset)})
+    def _interrupt_holders_behind(self, records: OffsetSet) -> None:
+        """Interrupt the workers that hold successors of these records, which have come back or are gone."""
+        later = self.records.busy_behind(records)
         for name, worker in self.workers.items() if later else ():
             if self._successors_at(worker, later):
                 self._interrupted[name] = None
@@ -774,7 +782,7 @@ class LeaseTable:
                 free.append(offset)
         if free:
             if self.is_in_order:
-                self._interrupt_holders_behind(free)
+                self._interrupt_holders_behind(OffsetSet(ranges_of(sorted(free))))
             self.records.place(free, now, now_ms)
         self.records.advance_next_offset(self.progress.head)
         self._settle_before(self.log_start)

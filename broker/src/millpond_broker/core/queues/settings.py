@@ -193,8 +193,8 @@ def over_fallbacks(
 ) -> dict[str, str]:
     """Return the settings to put, where some keys of `put` are only `fallbacks`.
 
-    A fallback is left out if the queue's `current` settings have its key, unless that is being `unset`. Turns
-    and an order exclude each other, so either of them displaces a fallback for both. A fallback that remains
+    A fallback is left out if the queue's `current` settings have its key, unless that is being `unset`.
+    Not all turns go with an order, so either of them displaces a fallback for both. A fallback that remains
     takes its value from the topic's `defaults`, if those have one.
     """
     explicit = {key: text for key, text in put.items() if key not in fallbacks}

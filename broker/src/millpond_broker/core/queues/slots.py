@@ -190,13 +190,13 @@ class Parked:
         progress = self._changes.progress
         key = progress.slots[offset]
         if key in self._unused:
-            self._give_up(offset)
+            self.give_up(offset)
             return False
         self._unused[key] = offset, now - UNUSED_SECONDS  # so that the next repeat reports it
         self._asking.pop(key, None)
         return True
 
-    def _give_up(self, offset: int) -> None:
+    def give_up(self, offset: int) -> None:
         """Give up a record's slot, which parks the record again."""
         entry = self._changes.progress.redeliveries[offset]._replace(has_slot=False)
         self._changes.set_redelivery(Range(offset, offset + 1), entry)
@@ -249,7 +249,7 @@ class Parked:
         elif idle := [at for at in changes.progress.slots if at in self._waiting]:
             self._waiting.discard(OffsetSet((offset, offset + 1) for offset in idle))
             for offset in idle:
-                self._give_up(offset)
+                self.give_up(offset)
 
     def _resume(self, key: int) -> None:
         self._paused.pop(key, None)

@@ -94,8 +94,13 @@ class KeyOrder(Generic[T]):
         """Remove a message that is done, has become a dead letter, or is no longer leased to this worker."""
         if offset not in self._keys:
             return
-        key = self._keys.pop(offset)
+        key = self._keys[offset]
         key_queue = self._queues[key]
+        if key_queue.started_offset == offset and offset in key_queue.unstarted:
+            key_queue.started_offset = None  # its lease had ended, and it has come again meanwhile
+            self._changed[key] = None
+            return
+        del self._keys[offset]
         del key_queue.offsets[bisect_left(key_queue.offsets, offset)]
         key_queue.unstarted.pop(offset, None)
         if key_queue.started_offset == offset:

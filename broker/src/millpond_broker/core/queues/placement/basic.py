@@ -105,8 +105,8 @@ class Placement:
     def note_leased(self, offset: int, worker: str | None) -> None:
         """Note that a record of `waiting` is leased. `worker`: as in `turn_to`."""
 
-    def busy_behind(self, offset: int) -> Sequence[int]:
-        """Return the later records of this one's key that somebody may hold, in order."""
+    def busy_behind(self, records: OffsetSet) -> Sequence[int]:
+        """Return the records that somebody may hold behind these, with the same keys, in order."""
         return ()
 
     def key_of(self, offset: int) -> int:

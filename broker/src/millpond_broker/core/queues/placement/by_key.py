@@ -20,6 +20,7 @@ from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.placement.lines import KeyPace, Line, Lines
 from millpond_broker.core.queues.progress import Redelivery
+from millpond_broker.core.queues.waiting import among
 
 _TURN: Final = 1 << 63
 """An entry of the heap is a multiple of this, plus an offset."""
@@ -39,8 +40,8 @@ class ByKey:
         self._is_fair: Final = is_fair
         self.admitted: Final[set[int]] = set()
         """The records that nobody holds, whose last change is stored, and that wait in no other place."""
-        self.offered: Final[set[int]] = set()
-        """The admitted records that can be leased now."""
+        self.offered: Final[dict[int, int]] = {}
+        """The admitted records that can be leased now, each with its entry in the heap."""
         self._heap: Final[list[int]] = []
         """An entry for each offered record, and obsolete ones."""
         self._turn = 0
@@ -67,6 +68,8 @@ class ByKey:
 
     def offer(self, line: Line) -> None:
         """Offer as many records of a line as a worker may get now."""
+        if self._is_fair and line.worker is not None and not line.busy:
+            self.withdraw(line)  # a successor has become the first, and needs a turn
         free = line.free
         at = line.offered
         if line.busy:
@@ -87,14 +90,12 @@ class ByKey:
                     self._wait(offset, entry)
                     at = 1
                 break
-            self.offered.add(offset)
-            if not self._is_fair:
-                heappush(self._heap, offset)
-            elif is_first:
+            entry_in_heap = offset
+            if self._is_fair:
                 self._turn += _TURN
-                heappush(self._heap, self._turn + offset)
-            else:
-                heappush(self._heap, _LAST_TURN + offset)
+                entry_in_heap += self._turn if is_first else _LAST_TURN
+            self.offered[offset] = entry_in_heap
+            heappush(self._heap, entry_in_heap)
             at += 1
         line.offered = at
 
@@ -110,7 +111,7 @@ class ByKey:
         line.worker = None
         for offset in line.free[: line.offered]:
             if offset in self.offered:
-                self.offered.remove(offset)
+                del self.offered[offset]
             elif offset in self._waiting:
                 self._waiting.remove(offset)
                 self.admitted.add(offset)
@@ -118,6 +119,8 @@ class ByKey:
                 self._parked.discard(OffsetSet([(offset, offset + 1)]))
                 self.admitted.add(offset)
         line.offered = 0
+        if len(self._heap) > 4 * len(self.offered):  # most of the heap is obsolete
+            self._heap[:] = sorted(self.offered.values())
 
     def readmit(self, line: Line, offset: int) -> None:
         """Take a record of a line that has come back."""
@@ -135,7 +138,7 @@ class ByKey:
         heap = self._heap
         while heap:
             offset = heap[0] % _TURN
-            if offset in self.offered:
+            if self.offered.get(offset) == heap[0]:
                 return offset
             heappop(heap)
         return None
@@ -167,7 +170,7 @@ class ByKey:
         returning = self._returning()
         while True:
             heappop(self._heap)
-            self.offered.remove(at)
+            del self.offered[at]
             self.admitted.remove(at)
             self.note_leased(at, worker)
             at += 1
@@ -189,12 +192,12 @@ class ByKey:
         if worker is None and line.offered:
             self.withdraw(line)
 
-    def busy_behind(self, offset: int) -> list[int]:
-        """Return the later records of this one's key that somebody may hold."""
-        if offset not in self._records:
-            return []
-        line, _ = self._records[offset]
-        return line.busy[bisect_right(line.busy, offset) :]
+    def busy_behind(self, records: OffsetSet) -> list[int]:
+        """Return the records that somebody may hold behind any of these in their lines, in order."""
+        firsts = {self._records[at][0]: at for at in sorted(among(self._records, records), reverse=True)}
+        return sorted(
+            at for line, first in firsts.items() for at in line.busy[bisect_right(line.busy, first) :]
+        )
 
 
 def is_busy(line: Line, offset: int) -> bool:

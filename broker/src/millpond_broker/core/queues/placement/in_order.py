@@ -104,8 +104,8 @@ class InOrder(Deferring):
     def note_leased(self, offset: int, worker: str | None) -> None:
         self._by_key.note_leased(offset, worker)
 
-    def busy_behind(self, offset: int) -> Sequence[int]:
-        return self._by_key.busy_behind(offset)
+    def busy_behind(self, records: OffsetSet) -> Sequence[int]:
+        return self._by_key.busy_behind(records)
 
     def key_of(self, offset: int) -> int:
         known = self._lines.records.get(offset)
@@ -150,6 +150,10 @@ class InOrder(Deferring):
             if behind < len(line.free):
                 self._defer_from(line, behind)
                 self._want(line.key)
+        if slots := self._changes.progress.slots:  # an earlier record of the key may need the same slot
+            for offset in [at for at in line.free[1:] if at in slots and at in self._admitted]:
+                self._admitted.remove(offset)
+                self._parked.give_up(offset)
         self._go_on(line)
 
     def _go_on(self, line: Line) -> None:
