@@ -21,7 +21,7 @@ import logging
 import math
 import random
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import Context
@@ -132,6 +132,8 @@ class Dispatch:
         self.overruns = Overruns(grace_s)
         self.handled = 0
         """How many jobs with an order have left their handlers."""
+        self.held_back: Container[str] = ()
+        """The worker's `Declarer.held_back`."""
         self._metrics = metrics
         self._port = jobs.port
         self._attempts = Attempts(
@@ -259,6 +261,9 @@ class Dispatch:
         try:
             if call.kind != "job":  # such as a schedule's tick
                 await self._attempts.handle_other(call, message, int(message.headers.get(DUE) or 0))
+                return
+            if call.task in self.held_back:
+                message.put_back(delay=AGAIN_SECONDS)
                 return
             ended = await attempt(
                 self._app,

@@ -412,9 +412,14 @@ class Worker:
             declare = partial(declaration_of, has_outbox=bool(self._app.outboxes))
             declarations = [declare(self._app.tasks[info.name]) for info in self._infos]
             code = _release_of(self._app, encode(declarations))
-            is_alone = self._app.directory is not None
-            release = Declarer(backend, code, declarations, self._queues, _log.warning, is_alone=is_alone)
+            release = Declarer(backend, code, declarations, self._queues, _log.warning)
             await release.declare()
+            if release.held_back and self._app.directory is None:  # a directory has only one worker
+                dispatch.held_back = release.held_back
+                names = ", ".join(sorted(release.held_back))
+                _log.warning(
+                    "holding back %s until the release with another queue or rate has stopped", names
+                )
             await open_new_lanes()
             self._obstacle = ""
             _reach(self._started)

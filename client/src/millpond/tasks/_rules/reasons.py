@@ -60,7 +60,8 @@ def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:
         return Reason(
             "retry", f"Attempt {info.attempts} has failed, and the next is not due for another {left}."
         )
-    return Reason("time", f"It was put off for another {left}, by a snooze or for lack of a free process.")
+    causes = "by a snooze, by a deploy that moves its lock, or for lack of a free process"
+    return Reason("time", f"It was put off for another {left}, {causes}.")
 
 
 def _scheduled_reason(call: TaskCall, found: Found | None, info: JobInfo, now_ms: int) -> Reason:

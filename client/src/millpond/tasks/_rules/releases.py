@@ -30,7 +30,7 @@ from millpond.tasks._rules.owner_client import ask_all
 from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts, update
 from millpond.tasks._rules.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond.tasks._rules.ticks import MISSED_MS, key_of_ticks, make_up, repeat
-from millpond.wire.errors import Forbidden, InvalidConfig, MillpondError, UnknownTask
+from millpond.wire.errors import Forbidden, MillpondError, UnknownTask
 
 DECLARE_INTERVAL_MS: Final = 5000
 """How often a worker calls `declare`."""
@@ -79,11 +79,7 @@ class Declarer:
         tasks: Sequence[Declaration],
         queues: Sequence[str] | None,
         warn: Callable[[str], None],
-        *,
-        is_alone: bool = False,
     ) -> None:
-        self._is_alone = is_alone
-        """Whether no other worker can be running, as in a directory."""
         self._port = port
         self._queues = None if queues is None else sorted(queues)
         self._code = STORES_STARTS + code
@@ -99,6 +95,10 @@ class Declarer:
         """Whether this worker has seen a task with `graceful_cancel` in any release."""
         self._unchecked: set[str] = set()
         """The tasks whose lack of a schema this worker has warned of."""
+        self.held_back = {name for it in self._served if it.has_lock for name in (it.name, *it.aliases)}
+        """The names of the tasks whose lock another release may have in another lane (rule J22). The set only
+        shrinks, because a release that starts later holds back its own jobs.
+        """
 
     async def declare(self) -> None:
         """Say that this worker lives, and bring the schedules that its release decides up to date."""
@@ -111,7 +111,6 @@ class Declarer:
             self._name_release([*wanted, *earlier.current])
         name = self._release
         if is_start:  # others read this worker's tasks as soon as they see its release
-            await self._check_locks(_decode_deploys(stored.value or b"{}"))
             await self._store_own_tasks()
 
         def decide(value: bytes | None) -> bytes | None:
@@ -126,6 +125,8 @@ class Declarer:
             return encode(known)
 
         known = _decode_deploys(await update(port, DEPLOYS_KEY, decide, stored) or b"{}")
+        if self.held_back:
+            self.held_back &= await self._split_locks(known)
         release = known.releases[name]
         is_checking = any(plan.unchecked_ms for plan in known.decided_by(name).values())
         interval_ms = BEAT_MS if is_checking else AGAIN_MS
@@ -137,25 +138,22 @@ class Declarer:
             await self._apply(known)
         self._has_declared = True
 
-    async def _check_locks(self, known: Deploys) -> None:
-        """Raise InvalidConfig while a living release keeps the lock of one of these tasks in another lane
-        (rule J22). The error is retriable, so the worker starts once that release has stopped.
-        """
-        locked = {name: task for task in self._served if task.has_lock for name in (task.name, *task.aliases)}
-        if self._is_alone or not locked:
-            return
+    async def _split_locks(self, known: Deploys) -> set[str]:
+        """Return the names of the served tasks whose lock a living release has in another lane."""
         gone_ms = self._port.now_ms() - GONE_MS
-        living = [
-            name for name, it in known.releases.items() if max(it.speakers.values(), default=0) > gone_ms
-        ]
+        living = {
+            name: it for name, it in known.releases.items() if max(it.speakers.values(), default=0) > gone_ms
+        }
         lists = await self._port.get([f"{_TASKS}:{name}" for name in living])
-        for release, stored in zip(living, lists, strict=True):
+        own = {name: task for task in self._served for name in (task.name, *task.aliases)}
+        split: set[str] = set()
+        for release, stored in zip(living.values(), lists, strict=True):
             for other in _tasks_in(stored):
-                if not known.releases[release].serves(other.queue):
-                    continue
-                for name in locked.keys() & {other.name, *other.aliases}:
-                    if other.has_lock is not False and lane_of(other) != lane_of(locked[name]):
-                        raise _split_lock(locked[name])
+                task = next((own[name] for name in (other.name, *other.aliases) if name in own), other)
+                has_lock = other.has_lock is not False and release.serves(other.queue)
+                if has_lock and lane_of(other) != lane_of(task):
+                    split.update((task.name, *task.aliases))
+        return split
 
     def _name_release(self, schedules: list[str]) -> None:
         """Choose the name of this worker's release, from its code and its queues. Queues without tasks or
@@ -286,17 +284,6 @@ class Declarer:
             await ask_all(self._port, [Declare(owner, names) for owner in await self._port.owners()])
         except MillpondError as error:  # this release declares again anyway
             self._warn(f"graceful_cancel may not cover the jobs that have begun without it yet: {error}")
-
-
-def _split_lock(task: TaskInfo) -> InvalidConfig:
-    reason = (
-        f"running workers have {task.name} with another queue, global rate or name, so its limit of 1 would"
-        " not be one lock. Stop those workers, or first replace the limit with order=, which holds across"
-        " such changes"
-    )
-    error = InvalidConfig(key="limit", reason=reason)
-    error.retriable = True
-    return error
 
 
 def _tasks_in(stored: Stored) -> list[Declaration]:

@@ -228,3 +228,22 @@ async def test_the_job_of_a_tick_from_a_clock_that_was_ahead_is_due_at_once(shop
     ((message, due_ms),) = shop.port.ticks()
     await enqueue_run(Jobs(shop.port), decode_call(message.sent.value), "bill", due_ms + 30 * 86_400_000)
     assert shop.runs("bill") == [50]
+
+
+async def test_only_the_later_release_holds_back_a_lock_that_has_moved(shop):
+    """Rule J22."""
+    others = task("mail", "mail", has_lock=False), task("bill", has_lock=True)
+    old = await shop.start(task("post", has_lock=True), *others)
+    new = await shop.start(task("post", has_lock=True, rate=5), *others)
+    await shop.wait(300)
+    assert (old.held_back, new.held_back) == (set(), {"post"})
+    await shop.stop(old)
+    await shop.wait(5)
+    assert new.held_back == set()
+
+
+@pytest.mark.parametrize(("old", "new"), [(["mail"], None), (None, ["mail"])])
+async def test_workers_that_never_run_a_task_do_not_split_its_lock(shop, old, new):
+    mail = task("mail", "mail", has_lock=False)
+    await shop.start(task("post", has_lock=True), mail, queues=old)
+    assert (await shop.start(task("post", has_lock=True, rate=5), mail, queues=new)).held_back == set()
