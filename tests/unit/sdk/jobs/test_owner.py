@@ -11,7 +11,7 @@ from millpond._jobs.history import Entry, run_of
 from millpond._jobs.outcomes import ReportedOutcome
 from millpond._jobs.owner import steps
 from millpond._jobs.owner.change import Change, Write
-from millpond._jobs.owner.commands import Begin, Delivery, Finish, Sighting
+from millpond._jobs.owner.commands import Begin, Continue, Delivery, Finish, Sighting
 from millpond._jobs.owner.effects import Find, message_name
 from millpond._jobs.owner.machine import Performed, Searched, checks_for, decide
 from millpond._jobs.status import JOB, Status, put_of
@@ -157,3 +157,17 @@ async def test_a_line_goes_on_after_a_restore_has_it_and_its_jobs_at_different_m
     owner._perform(JOB + job, checks_for(owner.change(), JOB + job))
     owner.catch_up()
     assert (await jobs.read(job)).phase == "open"
+
+
+@pytest.mark.parametrize(("knows_order", "awaited"), [(True, ""), (False, "value")])
+async def test_a_new_run_without_an_order_frees_the_value_unless_its_worker_is_older(
+    jobs, knows_order, awaited
+):
+    for job in ("first", "second"):
+        await jobs.enqueue(replace(new_call(jobs, job), order="value"), is_named=False)
+    delivery = Delivery("delivery", (await jobs.read("first")).call, 1)
+    outcome = ReportedOutcome("snooze", jobs.port.now_ms())
+    await ask(
+        jobs.port, Continue("first", delivery, new_call(jobs, "next"), outcome, knows_order=knows_order)
+    )
+    assert (await jobs.read("second")).awaited_line == awaited

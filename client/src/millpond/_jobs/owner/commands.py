@@ -301,6 +301,8 @@ class Continue(_Command, frozen=True):
     """How many signals the pass knew of. If the job has more, it gets another pass instead."""
     is_graceful: bool = False
     """Whether the successor's task has `graceful_cancel`. The job has begun, so that holds at once."""
+    knows_order: bool = False
+    """False for a worker of feature level 26, whose successor lacks `order` even if its task has one."""
 
 
 class Finish(_Command, frozen=True):

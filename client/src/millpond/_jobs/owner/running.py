@@ -488,6 +488,8 @@ def continue_as(change: Change, command: Continue) -> Answer:
         return suspend(change, Suspend(command.job, delivery, at_once, command.outcome))
 
     change.require("start", successor)
+    if not command.knows_order:
+        successor = replace(successor, order=status.call.order)
     status = _with_steps(status, delivery.trace, delivery.baggage)
     steps = Steps.of(change, status)
     steps.append(entry for entry in command.outcome.entries if entry.kind == "message")
@@ -541,7 +543,7 @@ def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
         notes=successor.notes,
         priority=successor.priority,
         fair=successor.fair,
-        order=successor.order or call.order,
+        order=successor.order,
         keep_ms=successor.keep_ms,
         expires_ms=expires_ms,
         due_ms=due_ms,

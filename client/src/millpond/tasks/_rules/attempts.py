@@ -284,7 +284,7 @@ class Attempts:
         if next_run is not None:
             # The successor's arguments replace those of the job, and both together may not fit a command.
             delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}"), shape=NULL))
-            command = Continue(call.id, delivery, outcome=reported, **next_run._asdict())
+            command = Continue(call.id, delivery, outcome=reported, knows_order=True, **next_run._asdict())
         else:
             assert outcome.pause is not None, "the pass has ended in a wait"
             command = Suspend(call.id, delivery, outcome.pause, reported)
