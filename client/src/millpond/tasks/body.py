@@ -308,7 +308,9 @@ def _after_steps(job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
             lack_of_space=stop.lack_of_space,
         )
     started_ms = None if stop.kind == "unfit" else outcome.started_ms
-    return outcome_of_error(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)
+    entries = tuple(entry for entry in steps.rest() if entry.state != "waiting")  # the job will not wait
+    failed = outcome_of_error(stop.kind, stop.error)
+    return failed._replace(started_ms=started_ms, has_steps=True, entries=entries)
 
 
 def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:

@@ -279,6 +279,7 @@ class Current(StepCalls):
             function=task and task.function,
             sends=self._sent(),
             runs_again=task is not None and task.settings.runs_again,
+            has_lock=task is not None and task.settings.has_lock,
             outer_error=self._outer_error,
             value_bytes_max=self._app.value_bytes_max,
         )

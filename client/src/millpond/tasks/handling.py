@@ -36,7 +36,7 @@ from millpond.tasks.body import outcome_of_error
 from millpond.tasks.context import Current
 from millpond.tasks.options import KeyLimit
 from millpond.tasks.task import Task
-from millpond.wire.errors import InvalidArguments, InvalidConfig, MillpondError, UnknownTask
+from millpond.wire.errors import InvalidArguments, MillpondError, UnknownTask
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.trace_context import TraceContext
 
@@ -98,23 +98,6 @@ def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcom
     until_ms = now_ms + round(1000 * outcome.seconds)
     timers = ((now_ms, until_ms - now_ms),)
     return outcome._replace(pause=Pause("sleep", "snooze", until_ms, until_ms, ALL_WAKES, "", timers=timers))
-
-
-def _without_unlocking(outcome: AttemptOutcome, task: Task[Any, Any], call: TaskCall) -> AttemptOutcome:
-    """Fail a job that would give up its task's lock to wait (rule J22). A step's retry does so as any retry
-    does, and a job that has waited before has nothing left to protect.
-    """
-    pause = outcome.pause
-    if pause is None or pause.kind == "step" or call.is_resumed or not task.settings.has_lock:
-        return outcome
-    if not pause.name:  # the job does not wait, and only goes on with a new message
-        return outcome
-    reason = (
-        f"the job would release the lock of {task.name} to wait in its step {pause.name!r}."
-        ' Replace the limit of 1 with order=, such as order="{account}", which holds through waits'
-    )
-    failed = outcome_of_error("fail", InvalidConfig(key="limit", reason=reason))
-    return failed._replace(started_ms=outcome.started_ms, has_steps=True, entries=outcome.entries)
 
 
 def _outcome_without_task(call: TaskCall) -> AttemptOutcome:
@@ -239,7 +222,7 @@ async def attempt(
             has_output=admission.has_output,
         )
         outcome = lost_outcome(waits, count) or await run(task, job, admission)
-        outcome = with_last_lines(_without_unlocking(outcome, task, call), job)
+        outcome = with_last_lines(outcome, job)
         # A new result of a step starts the count again. After a crash or a time limit, the outcome may not
         # tell whether the body had steps.
         has_failed_again = count > 1 and outcome.kind == "error"

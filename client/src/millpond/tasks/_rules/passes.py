@@ -101,6 +101,8 @@ class Pass:
         self._call = call
         self.history = JobHistory(call)
         self.is_loaded = False
+        self.has_waited = False
+        """Whether an earlier pass of this run was suspended in a wait other than a step's retry."""
         self.failures: dict[str, Entry] = {}
         """The held failures by their step, also those of earlier passes."""
         self.pending: list[Entry] = []
@@ -262,6 +264,9 @@ class Pass:
         )
         expiries = self.history.expiries.values()
         self._latest_expiry = max((entry.index for entries in expiries for entry in entries), default=0)
+        waits = (entry for entry in self.history.waits.values() if entry.kind != "step")
+        has_wait = any(entry.until_ms is None or entry.until_ms > entry.started_ms for entry in waits)
+        self.has_waited = has_wait and self._call.is_resumed
         self.is_loaded = True
 
     def may_have_concurrent_pass(self, now_ms: int) -> bool:

@@ -390,7 +390,7 @@ class StepCall:
         any branch, since the body has usually awaited them.
         """
         stepper = self.stepper
-        if self._must_raise_job_cancelled and stepper.path.is_at_removed_refusal():
+        if self.must_raise_job_cancelled and stepper.path.is_at_removed_refusal():
             return  # this call is refused in its place
         position = stepper.path.position(self.branch.item)
         if self.branch.is_body:
@@ -494,7 +494,7 @@ class StepCall:
         return await self._deliver(Outcome(entry, error))
 
     @property
-    def _must_raise_job_cancelled(self) -> bool:
+    def must_raise_job_cancelled(self) -> bool:
         """An added function runs if it is behind the job, since stored steps may have to be undone."""
         stepper = self.stepper
         if not stepper.is_job_cancelled or stepper.undoing.is_in_block:
@@ -557,11 +557,11 @@ class StepCall:
 
     async def _until_over(self, rule: Rule) -> Entry | None:
         """Return how a wait has ended, or None if the job's cancellation ends it."""
-        while not self._must_raise_job_cancelled:
+        while not self.must_raise_job_cancelled:
             with self.stepper.activity.checking():
                 ended = await self.branch.ask(rule)
             self.branch.raise_cancellation()
-            if self._must_raise_job_cancelled:
+            if self.must_raise_job_cancelled:
                 break
             if ended is not None:
                 self._rules.waits.pop(self.name, None)
@@ -600,7 +600,7 @@ class StepCall:
                 self.stepper.order.insertions.discard(self.name)
                 await self._until_over(partial(self._rules.wait_until_due, wanted=waiting))
             await self._prepare()
-            if self._must_raise_job_cancelled:
+            if self.must_raise_job_cancelled:
                 return await self._raise_job_cancelled()
             known = self._rules.history.steps.get(self.name)
             if known is not None and known.is_outcome:
