@@ -168,6 +168,12 @@ class TestInMemory:
 
         assert lane_and_slot("patient") == lane_and_slot("default")
 
+    def test_jobs_of_backends_that_share_a_lock_run_in_one_lane(self, millpond_tasks):
+        jobs = [tasks.divide_patiently.using(backend=it).enqueue(1).id for it in ("default", "patient")]
+        assert len(millpond_tasks.drain().done) == 2
+        views = [app.session.call(lambda it, job=job: it.inspect(job)) for job in jobs]
+        assert len({view.status.call.lane for view in views}) == 1
+
     def test_a_task_stays_known_when_the_options_of_its_backend_no_longer_differ(self):
         assert app.find_task(f"{divide.module_path}@outbox") is not None
 

@@ -8,11 +8,14 @@ from contextlib import closing
 
 import pytest
 
+from millpond._jobs.owner.machine import checks_for
 from millpond.errors import InvalidConfig, UnsupportedFormat
 from millpond.tasks import App, JobFailed, TaskAdmin, current
+from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
 from millpond.testing import LocalCluster
 from millpond.wire.feature_levels import PREVIOUS_LEVEL
+from millpond.wire.jobs import LINE
 from millpond_broker.config import HOLD_VARIABLE
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
@@ -115,9 +118,40 @@ def test_a_cancelled_parent_keeps_its_value_until_its_child_has_stopped(millpond
     undoes.append(True)
     assert job.cancel() == "cancelled"
     millpond_tasks.drain()
+    owner = millpond_tasks._session_of(app).port.owner
+    for key in owner.keys.names():  # as brokers do now and then, if a line and its job have different owners
+        if key.startswith(LINE):
+            owner._perform(key, checks_for(owner.change(), key))
     assert last.info().waits_for == "order"
     app.job(called.id).signal("undone")
     last.result()
+
+
+@pytest.mark.parametrize(("order", "is_graceful"), [({"order": "all"}, False), ({}, "explicit")])
+def test_the_clean_up_of_a_child_comes_before_the_next_job(millpond_tasks, order, is_graceful):
+    app, ran, undoes = App("bank"), [], []
+    refund = app.task(name="refund", order="all")(lambda: ran.append("refund"))
+
+    @app.task(**order)
+    def between() -> None:
+        try:
+            current().wait("never")
+        finally:
+            if undoes:
+                with current().undoing():
+                    current().call("refund", refund.later())
+
+    @app.task(order="all", graceful_cancel=is_graceful)
+    def parent() -> None:
+        current().call("between", between.later())
+
+    job = parent.enqueue()
+    app.task(name="last", order="all")(lambda: ran.append("last")).enqueue()
+    millpond_tasks.drain()
+    undoes.append(True)
+    job.cancel()
+    millpond_tasks.drain()
+    assert ran == ["refund", "last"]
 
 
 def test_jobs_from_before_the_order_run_one_at_a_time(world):
@@ -200,7 +234,7 @@ def test_a_lock_covers_the_jobs_from_before_a_deploy(real, change):
     assert [job.result(WAIT) for job in (earlier, later)] == [True, True]
 
 
-async def test_a_release_that_moves_a_lock_waits_for_the_workers_of_the_previous_one(millpond_cluster, name):
+async def test_a_release_that_moves_a_lock_holds_back_only_that_task(millpond_cluster, name):
     def post() -> None: ...
 
     with (
@@ -208,9 +242,87 @@ async def test_a_release_that_moves_a_lock_waits_for_the_workers_of_the_previous
         closing(App(name, bootstrap=millpond_cluster.bootstrap)) as new,
     ):
         old.task(limit=1)(post)
-        task = new.task(limit=1, rate=100)(post)
-        async with old.running() as previous, new.running() as worker:
-            (trouble,) = worker.troubles()
-            assert "order=" in trouble
+        task = new.task(limit=1, queue="other", retries=0)(post)
+        mail = new.task(name="mail", queue="other")(lambda: None)
+        async with old.running(queues=["default"]) as previous, new.running() as worker:
+            job = await task.aenqueue()
+            await (await mail.aenqueue()).aresult(WAIT)
+            async with asyncio.timeout(WAIT):
+                while (info := await job.ainfo()).waits_for != "time":
+                    assert not info.is_final
+            assert worker.troubles() == []
             previous.stop()
-            await (await task.aenqueue()).aresult(WAIT)
+            await job.aresult(WAIT)
+            assert ((info := await job.ainfo()).attempts, len(info.errors)) == (1, 0)
+
+
+@pytest.mark.parametrize("before", ["new run", "retried step"])
+def test_a_resumed_job_keeps_its_lock_too(millpond_tasks, before):
+    app, charges = App("bank"), []
+    failures = [OSError("503")] if before == "retried step" else []
+
+    def fetch() -> None:
+        if failures:
+            raise failures.pop()
+
+    @app.task(limit=1)
+    def withdraw(is_first: bool) -> None:
+        if is_first:
+            current().continue_as(withdraw.later(False))
+        current().sleep("no wait", 0)
+        current().using(retries=[5]).step("fetch", fetch)
+        current().step("charge", charges.append, 1)
+        current().sleep("nap", 5)
+
+    job = withdraw.enqueue(before == "new run")
+    for _ in range(2):
+        with pytest.raises(JobFailed, match="'nap'") as failed:
+            job.result()
+        assert (failed.value.type, charges) == (InvalidConfig.__name__, [1])
+        job.retry()
+
+
+def test_a_run_that_has_waited_before_the_lock_goes_on(millpond_tasks):
+    app = App("bank")
+
+    @app.task(limit=2)
+    def withdraw() -> None:
+        current().wait("approved")
+        current().sleep("nap", 5)
+
+    job = withdraw.enqueue()
+    millpond_tasks.drain()
+    withdraw.settings = withdraw.settings._replace(limit=withdraw.settings.limit._replace(slots=1))
+    job.signal("approved")
+    assert job.result() is None
+
+
+def test_a_job_with_a_lock_fails_before_it_enqueues_a_child(millpond_tasks):
+    app, ran = App("bank"), []
+    child = app.task(name="child")(lambda: ran.append("child"))
+
+    @app.task(limit=1)
+    def parent() -> None:
+        current().call_many("nobody", [])
+        current().call("child", child.later())
+
+    with pytest.raises(JobFailed, match="'child'") as failed:
+        parent.enqueue().result()
+    millpond_tasks.drain()
+    assert (failed.value.type, ran) == (InvalidConfig.__name__, [])
+
+
+def test_a_job_with_a_lock_may_go_on_with_a_new_message(millpond_tasks):
+    app, tried = App("bank"), set()
+
+    def flaky(number: int) -> None:
+        if number not in tried:
+            tried.add(number)
+            raise OSError("503")
+
+    @app.task(limit=1, retries=[0.1])
+    def sync() -> None:
+        for number in range(DELIVERIES_MAX + 2):
+            current().step(f"page {number}", flaky, number)
+
+    assert sync.enqueue().result() is None

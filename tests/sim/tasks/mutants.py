@@ -160,6 +160,7 @@ ORDER_MUTANTS = {
     "a child waits behind its parent": Mutant(
         ordered.ENDS, records._line_of, "lender is not None and", "False and"
     ),
+    "a check drops a lent ticket": Mutant(ordered.LENT, lines.turn, 'it.state == "lent"', "False"),
     "a ticket without a job stays": Mutant(
         ordered.ENDS, lines.turn_answered, "_remove(change, key, command.ticket)", "pass"
     ),

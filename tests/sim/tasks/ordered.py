@@ -14,6 +14,7 @@ from msgspec import json
 from msgspec.structs import replace
 
 from millpond._jobs.call import Options, call_of
+from millpond._jobs.owner.records import load
 from millpond._jobs.status import JOB
 from millpond.errors import InvalidRequest, UnknownJob
 from millpond.tasks import App
@@ -28,6 +29,7 @@ from tests.sim.tasks.world import Sleep, World
 
 ALONE = "no job begins while another with its value is begun and unfinished, unless one waits for the other"
 IN_ORDER = "no job begins before an unfinished one with its value that was enqueued earlier"
+LENT = "a ticket stays in its line while descendants of its job use its turn"
 ENDS = "all jobs with an order end"
 EMPTY = "a line leaves no key behind"
 CALM_MS = 1_500_000
@@ -76,6 +78,8 @@ class Run(steps.Run):
 
     def watch(self, key, value):
         super().watch(key, value)
+        if key.startswith("ticket:") and value is None:
+            self.check_left(key.removeprefix("ticket:"))
         status = self.statuses.get(key.removeprefix(JOB))
         if status is not None and status.is_final:
             self.begun.discard(status.call.id)
@@ -83,6 +87,13 @@ class Run(steps.Run):
         elif status is not None and status.owned is not None:
             for watcher in status.owned.watchers:
                 self.parents[status.call.id] = watcher.job
+
+    def check_left(self, ticket):
+        change = self.world.port.owner.change()
+        for job in self.statuses:
+            status = load(change, job)
+            spent = status.owned.spent_tickets if status and status.owned else ()
+            require(not any(it.id == ticket and it.state == "lent" for it in spent), LENT, job, ticket)
 
     def family_of(self, job):
         """Return a job and its ancestors. None if one of them has ended, and no longer waits for it."""
