@@ -157,16 +157,18 @@ def test_a_change_undoes_one_that_came_through_another_interface(queue):
 def test_order_and_fair_turns_are_judged_by_what_is_in_effect(queue):
     assert queue.create(rate=1)
     queue.admin.alter_queue(queue.name, queue.name, order="none")
-    assert queue.change(fair="key")
+    assert queue.change(fair="header:tenant")
     assert not queue.change(order="key")
     queue.admin.alter_queue(queue.name, queue.name, fair=None)
     assert queue.change(order="key")
     assert (queue.settings.order, queue.settings.fair) == ("key", None)
+    assert queue.change(fair="key")
+    assert (queue.settings.order, queue.settings.fair) == ("key", "key")
 
 
 @pytest.mark.parametrize("queue", [ByMqtt], indirect=True)
 def test_a_queue_that_was_accepted_with_an_order_takes_workers_despite_a_default_of_fair_turns(queue):
-    queue.admin.set_queue_defaults(queue.name, fair="key")
+    queue.admin.set_queue_defaults(queue.name, fair="header:tenant")
     assert queue.create(order="key")
     assert (queue.settings.order, queue.settings.fair) == ("key", None)
 
@@ -198,7 +200,7 @@ def test_a_wrong_setting_is_refused_and_changes_nothing(queue):
         {"lease": 0.1},
         {"depth": 0},
         {"order": "any"},
-        {"fair": "key"},
+        {"fair": "header:tenant"},
         {"leese": 5},
         {"more": {}},
     ):

@@ -97,7 +97,7 @@ def test_an_outcome_that_comes_twice_is_told_from_one_that_comes_too_late():
     queue.connect()
     (lease,) = queue.take()
     assert queue.settle(lease) == [Settled(None)]
-    assert queue.settle(lease) == [(None, (), (Range(0, 1),), ())]
+    assert queue.settle(lease) == [Settled(None, (), (Range(0, 1),), ())]
 
 
 def test_open_messages_have_a_bound(monkeypatch: pytest.MonkeyPatch):
@@ -338,7 +338,7 @@ def test_a_failure_that_is_told_twice_is_not_lost():
     (lease,) = queue.take()
     queue.settle(lease, Verdict.NACK)
     assert queue.settle(lease, Verdict.NACK) == [Settled(None)]
-    assert queue.settle(lease) == [(None, (Range(0, 1),), (), ())]
+    assert queue.settle(lease) == [Settled(None, (Range(0, 1),), (), ())]
 
 
 def test_a_queue_whose_rate_was_off_for_a_while_goes_on_at_once():
