@@ -169,3 +169,19 @@ def test_messages_behind_a_failed_one_count_as_waiting_for_receivers_too():
         assert (described.ready, described.waiting) == (0, 2)
 
     play(story, brokers=1, voters=1)
+
+
+def test_a_cancelled_successor_never_begins_and_its_key_goes_on():
+    async def story(_world, client):
+        await fill(client, [b"%d" % number for number in range(53)])
+        async with client.worker("hooks", group="g", order="strict", concurrency=5) as worker:
+            while (running := await anext(worker)).offset < 50:
+                running.ack()
+            await asyncio.sleep(0.1)
+            assert (await client.admin.find_message("hooks", "g", key=b"51")).state == "leased"
+            cancelled = await client.admin.cancel_message("hooks", "g", key=b"51", wait=5)
+            assert (cancelled.state, cancelled.may_have_run) == ("cancelled", False)
+            running.ack()
+            assert (await anext(worker)).offset == 52
+
+    play(story, brokers=1, voters=1)

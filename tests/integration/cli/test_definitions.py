@@ -137,7 +137,7 @@ def test_all_that_brokers_would_refuse_is_named_before_anything_changes(it: Setu
         ("  emails: {config: {cleanup_policy: compact}}", "has the work queue"),
         ("  wide: {replicas: 2}", "not enough brokers"),
         ("  index: {config: {key_index: true}}", "needs cleanup_policy"),
-        ("  both: {queues: {g: {order: key, fair: key}}}", "cannot have both"),
+        ("  both: {queues: {g: {order: strict, fair: key}}}", "only keys can take turns"),
         ("  hook: {queues: {g: {webhook: 'https://x.example'}}}", "needs `webhook_secret"),
         ("  tasks.shop.state: {}", "managed by the app shop"),
         ("  emails.dlq: {}", "use `dead_letters:`"),

@@ -94,18 +94,6 @@ async def is_in_state(client, name, key, state):
     return (await client.admin.find_message(name, name, key=key)).state == state
 
 
-async def test_a_prefetched_message_never_begins_and_its_key_goes_on(client, name):
-    """With an order, a worker keeps what it has prefetched."""
-    await client.admin.create_topic(name, partitions=1)
-    await send(client, name, b"a", b"b", b"c")
-    async with client.worker(name, group=name, order="strict", concurrency=5) as worker:
-        first = await take(worker)
-        await until(partial(is_in_state, client, name, b"b", "leased"))
-        assert await cancel(client, name, b"b") == ("cancelled", False)
-        first.ack()
-        assert (await take(worker)).key == b"c"
-
-
 async def test_a_coroutine_is_cancelled_and_the_worker_goes_on(client, name, caplog):
     seen = []
 
