@@ -163,7 +163,7 @@ class Receiver(Program):
         await self._settle(client, await self._receive(client, 1), "release")
         await self._alter(client, order="strict")
         got = await self._receive(client, 100)
-        partitions = [message.partition for message in got]
+        partitions = [(message.topic, message.partition) for message in got]
         self._expect(
             len(set(partitions)) == len(got), "stale-setting", f"a strict queue hands out {got} at once"
         )
