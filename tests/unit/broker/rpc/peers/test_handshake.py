@@ -153,7 +153,7 @@ def test_the_fields_that_are_altered_below_are_all_there_are() -> None:
 @pytest.mark.simulated
 @pytest.mark.parametrize(("number", "path"), HANDSHAKE_FIELDS, ids=str)
 @given(data=st.data())
-def test_a_handshake_with_any_field_altered_is_refused(
+def test_an_altered_field_gets_a_handshake_refused_unless_it_is_never_read(
     number: int, path: tuple[str, ...], data: st.DataObject
 ) -> None:
     def alter(frame: pb.PeerFrame) -> pb.PeerFrame:
@@ -186,7 +186,11 @@ def test_a_handshake_with_any_field_altered_is_refused(
 
     steps = [same, same, same, same]
     steps[number] = alter
-    refused(lambda: handshake((steps[0], steps[1], steps[2], steps[3])))
+    wire = (steps[0], steps[1], steps[2], steps[3])
+    if path[-1] == "gmac_mac":  # only the previous release reads it, so it cannot turn GMAC off
+        assert handshake(wire) == handshake()
+    else:
+        refused(lambda: handshake(wire))
 
 
 @given(number=st.integers(0, 3), junk=st.binary(max_size=200))
