@@ -127,6 +127,7 @@ class Entry:
     headers: Headers = NO_HEADERS
     batch: bytes = b""
     """The stored batch that it is in."""
+    leader_epoch: int = -1
     lost_at: float = inf
     has_returned: bool = False
     """Whether it was lost, and a later election has brought it back. It is owed to nobody."""

@@ -226,6 +226,12 @@ def _wrong_call(
     elif (
         (wrote := (calm_writes or {}).get(entry.write))
         and wrote.ttl
-        and entry.stored_at + wrote.ttl + 0.002 < call.began_at
+        and entry.stored_at + wrote.ttl + _lateness(entry, log) < call.began_at
     ):
         yield Anomaly("expired-key", f"{call}, which {wrote} has written")
+
+
+def _lateness(entry: Entry, log: Log) -> float:
+    """How late a key may expire. Another leader goes by its own clock, up to a second behind (rule K5)."""
+    has_other_leader = any(each.leader_epoch != entry.leader_epoch for each in log.after(entry)[:1])
+    return 1.002 if has_other_leader else 0.002

@@ -272,6 +272,7 @@ class Watch:
             entry = Entry(log, record.offset, record.key, record.value, write, part, self._model.now())
             entry.timestamp, entry.stored_at = record.timestamp, entry.at
             entry.headers, entry.batch = record.headers, bytes(batch.data)
+            entry.leader_epoch = header.leader_epoch
             entry.has_returned = any(each.batch == entry.batch for each in log.lost)
             if log.topic.owner is not None:
                 log.topic.owner.features.add("priorities")
