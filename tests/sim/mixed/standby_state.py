@@ -39,7 +39,10 @@ STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
         "topics topic_ids summary": "topics are compared by name",
     },
     AccessImage: {"has_withdrawals": "a restore takes that for true in any cluster that was a standby"},
-    TopicImage: {"topic_id replicas min_insync partitions config_set": "each cluster places its replicas"},
+    TopicImage: {
+        "topic_id replicas min_insync partitions config_set": "each cluster places its replicas",
+        "trimmed_to": "a standby does not copy trims, so its readers raise (rule G11)",
+    },
     TopicConfig: {"catch_up_rate": "likewise"},
     QueueSettings: {"seen_day since": "brokers set them"},
     Group: {
