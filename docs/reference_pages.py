@@ -134,6 +134,7 @@ PAGES: Final = (
             Part("tasks.context.Fail"),
             Part("tasks.context.Snooze", made="Snooze"),
             Part("tasks._raised.SignalTimeout"),
+            Part("tasks._raised.Deadlock"),
             Part("tasks._raised.InvalidMessage"),
             Part("tasks._raised.JobCancelled"),
             Part("tasks._raised.Suspended"),

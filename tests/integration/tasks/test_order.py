@@ -1,4 +1,4 @@
-"""Jobs with an `order` (rule J21), and a limit of 1 as a lock (rule J22)."""
+"""Jobs with an `order` (rules J21 and J23), and a limit of 1 as a lock (rule J22)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from millpond._jobs.owner.machine import checks_for
 from millpond.errors import InvalidConfig, UnsupportedFormat
-from millpond.tasks import App, JobFailed, TaskAdmin, current
+from millpond.tasks import App, Deadlock, JobFailed, TaskAdmin, current
 from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
 from millpond.testing import LocalCluster
@@ -197,6 +197,127 @@ async def test_an_order_is_rejected_until_the_upgrade_is_final(monkeypatch, name
             await app.task(name="buy", unique=True)(lambda order: None).aenqueue("has no order=")
             with pytest.raises(UnsupportedFormat, match="order="):
                 await app.task(name="send", order="all")(lambda: None).aenqueue()
+
+
+# --- deadlocks ------------------------------------------------------------------------------------------
+
+
+def transfers_of(app, credited, *, count=1, timeout=None):
+    """Return a task that holds one account, and after a signal calls children with another."""
+
+    @app.task(order="{account}")
+    def credit(account: str) -> None:
+        credited.append(account)
+
+    @app.task
+    def between(account: str) -> None:
+        current().using(timeout=timeout).call_many("credits", [credit.later(account)] * count)
+
+    @app.task(order="{source}")
+    def transfer(source: str, target: str, is_direct: bool = True) -> None:
+        current().wait("go")
+        if is_direct:
+            current().using(timeout=timeout).call_many("credits", [credit.later(target)] * count)
+        else:
+            current().call("between", between.later(target))
+
+    return transfer
+
+
+@pytest.mark.parametrize(("accounts", "is_direct"), [("ab", True), ("abc", False)])
+def test_one_job_of_a_cycle_fails_and_can_be_retried(world, accounts, is_direct):
+    credited = []
+    transfer = transfers_of(world.app, credited)
+    targets = accounts[1:] + accounts[0]
+    jobs = [transfer.enqueue(*pair, is_direct) for pair in zip(accounts, targets, strict=True)]
+    world.start()
+    world.until(lambda: all(job.info().waits_for == "signal" for job in jobs))
+    for job in jobs:
+        job.signal("go")
+    world.until(lambda: all(job.info().is_final for job in jobs))
+    (failed,) = [job for job in jobs if job.info().state != "done"]
+    (error,) = failed.info().errors
+    assert all(word in error.message for word in ("Deadlock", *(job.id for job in jobs)))
+    assert sorted(credited) == sorted(set(targets) - {targets[jobs.index(failed)]})
+    failed.retry()
+    failed.result(WAIT)
+    assert sorted(credited) == sorted(targets)
+
+
+def test_the_children_of_one_step_leave_a_cycle_together(millpond_tasks):
+    credited = []
+    transfer = transfers_of(App("bank"), credited, count=30)
+    first, second = transfer.enqueue("a", "b"), transfer.enqueue("b", "a")
+    for job in (first, second):
+        job.signal("go")
+        millpond_tasks.drain()
+    assert sorted(job.info().state for job in (first, second)) == ["done", "failed"]
+    assert credited in (["a"] * 30, ["b"] * 30)
+
+
+def test_a_chain_of_waits_is_no_deadlock(millpond_tasks):
+    credited = []
+    transfer = transfers_of(App("bank"), credited)
+    jobs = [transfer.enqueue(*pair) for pair in ("ab", "bc", "cd")]
+    for job in jobs:
+        job.signal("go")
+        millpond_tasks.drain()
+    assert ([job.result() for job in jobs], credited) == ([None] * 3, ["d", "c", "b"])
+
+
+def test_a_cycle_with_a_timeout_is_left_to_that_timeout(millpond_tasks):
+    transfer = transfers_of(App("bank"), [], timeout=60)
+    jobs = [transfer.enqueue(*pair) for pair in ("ab", "ba")]
+    for job in jobs:
+        job.signal("go")
+        millpond_tasks.drain()
+    assert [job.info().waits_for for job in jobs] == ["jobs", "jobs"]
+    with pytest.raises(JobFailed) as failed:
+        jobs[0].result()
+    assert failed.value.type == TimeoutError.__name__
+
+
+@pytest.mark.parametrize("way", ["result", "results", "child", "later"])
+def test_a_job_cannot_wait_for_a_result_from_behind_itself(world, way):
+    behind = world.app.task(name="behind", order="{account}")(lambda account: account)
+
+    @world.app.task
+    def indirect() -> None:
+        current().call("behind", behind.later("ann"))
+
+    @world.app.task
+    async def child() -> None:
+        await (await behind.aenqueue("ann")).aresult(WAIT)
+
+    @world.app.task(order="{account}")
+    def holder(account: str) -> None:
+        if way == "result":
+            assert behind.enqueue("bob").result(WAIT) == "bob"
+            behind.enqueue(account).result()
+        elif way == "results":
+            behind.enqueue_many([(account,), ("bob",)]).results(WAIT)
+        elif way == "later":
+            indirect.enqueue().result(WAIT)
+        else:
+            current().call("child", child.later())
+
+    job = holder.enqueue("ann")
+    world.start()
+    with pytest.raises(JobFailed, match=Deadlock.__name__):
+        job.result(WAIT)
+    assert len(job.info().errors) == 1
+    assert behind.enqueue("ann").result(WAIT) == "ann"
+
+
+def test_the_fixture_reports_a_wait_for_a_later_job_too(millpond_tasks):
+    @App("bank").task(order="all")
+    def holder(is_first: bool) -> None:
+        if is_first:
+            holder.enqueue(False).result()
+
+    with pytest.raises(JobFailed) as failed:
+        holder.enqueue(True).result()
+    assert failed.value.type == Deadlock.__name__
 
 
 # --- a limit of 1 ---------------------------------------------------------------------------------------

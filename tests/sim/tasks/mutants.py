@@ -21,7 +21,7 @@ from millpond._jobs.owner import (
 from millpond._jobs.owner.channels import Channels
 from millpond._jobs.owner.steps import Steps
 from millpond.tasks import Task
-from millpond.tasks._rules import children, schedules, schemas, ticks
+from millpond.tasks._rules import children, deadlocks, schedules, schemas, ticks
 from millpond.tasks._rules import output_reading as reading
 from millpond.tasks._rules.attempts import Attempts
 from millpond.tasks._rules.jobs import Jobs
@@ -158,7 +158,11 @@ ORDER_MUTANTS = {
         ordered.IN_ORDER, Jobs._ask_in_order, "earlier[order] += bool(order)", "pass"
     ),
     "a child waits behind its parent": Mutant(
-        ordered.ENDS, records._line_of, "lender is not None and", "False and"
+        ordered.NO_CYCLE, records.line_of, "lender is not None and", "False and"
+    ),
+    "no search follows a crash": Mutant(ordered.ENDS, Pass.call, "not is_new or any", "is_new and any"),
+    "a chain of waits counts as a cycle": Mutant(
+        ordered.NO_CYCLE, deadlocks._search, "status.call.id == waiter", "node.ticket"
     ),
     "a check drops a lent ticket": Mutant(ordered.LENT, lines.turn, 'it.state == "lent"', "False"),
     "a ticket without a job stays": Mutant(

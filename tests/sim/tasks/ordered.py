@@ -1,7 +1,7 @@
-"""Jobs with an order (rule J21), under the faults of `steps`.
+"""Jobs with an order (rules J21 and J23), under the faults of `steps`.
 
-The jobs fail, sleep, begin new runs, and call children with their own value. Callers enqueue them singly and
-in batches, some without knowing of the order, and cancel, retry, redrive and purge them.
+The jobs fail, sleep, begin new runs, and call children with their own value or another. Callers enqueue them
+singly and in batches, some without knowing of the order, and cancel, retry, redrive and purge them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import Options, call_of
 from millpond._jobs.owner.records import load
-from millpond._jobs.status import JOB
+from millpond._jobs.status import DEADLOCK, JOB
 from millpond.errors import InvalidRequest, UnknownJob
 from millpond.tasks import App
 from millpond.tasks._rules import batches
@@ -31,6 +31,7 @@ ALONE = "no job begins while another with its value is begun and unfinished, unl
 IN_ORDER = "no job begins before an unfinished one with its value that was enqueued earlier"
 LENT = "a ticket stays in its line while descendants of its job use its turn"
 ENDS = "all jobs with an order end"
+NO_CYCLE = "no child is cancelled for a deadlock if all jobs take the values in the same order"
 EMPTY = "a line leaves no key behind"
 CALM_MS = 1_500_000
 
@@ -58,6 +59,8 @@ class Run(steps.Run):
         self.acknowledged = defaultdict(list)
         """By value: the jobs whose enqueues were acknowledged, in that order."""
         self.ended, self.parents = set(), {}
+        self.child_keys = self.random.choice([(0, 1), (1, 1), (1, 0), (1, 0)])
+        """For each value: that of its jobs' descendants. Only the last choice can make a cycle."""
 
     def process(self):
         """Owners decide the commands of one request in any order."""
@@ -82,6 +85,9 @@ class Run(steps.Run):
             self.check_left(key.removeprefix("ticket:"))
         status = self.statuses.get(key.removeprefix(JOB))
         if status is not None and status.is_final:
+            if status.fatal_error is not None and status.fatal_error.type == DEADLOCK:
+                self.world.counts["writes of deadlocked children"] += 1
+                require(self.child_keys == (1, 0), NO_CYCLE, status.call.id)
             self.begun.discard(status.call.id)
             self.ended.add(status.call.id)
         elif status is not None and status.owned is not None:
@@ -132,7 +138,7 @@ class Run(steps.Run):
             if plan == 0:
                 await self.step(rules, with_retries, "nap", lease)
             elif (plan == 1 and depth < 2) or call.task == "between":
-                await self.call_children(rules, with_retries, port, key, depth)
+                await self.call_children(rules, with_retries, port, call)
         except Stopped:
             return AttemptOutcome("snooze", pause=rules.pause(port.now_ms()))
         if plan == 2 and call.task == "send":
@@ -140,10 +146,13 @@ class Run(steps.Run):
             return AttemptOutcome("snooze", next_run=NextRun(successor, (), 0))
         return AttemptOutcome("done")
 
-    async def call_children(self, rules, with_retries, port, key, depth):
+    async def call_children(self, rules, with_retries, port, parent):
+        key, depth = json.decode(parent.arguments).values()
         known = rules.begin("children", "jobs")
         if known is None or not known.is_outcome:
-            tasks = ["send", "send"] if depth else ["between"]
+            is_direct = sum(parent.id.encode()) % 5 < 2
+            tasks = ["send", "send"] if depth or is_direct else ["between"]
+            key = key if depth else self.child_keys[key]
             calls = [self.call(port, task, key, depth + 1) for task in tasks]
             if await with_retries(rules.call, "children", calls) is None:
                 raise Stopped

@@ -192,6 +192,11 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """
 
     @property
+    def holds_order(self) -> bool:
+        """Whether the running job, or a job that waits for it, holds an order value."""
+        return bool(self.order or self.lenders)
+
+    @property
     def message_key(self) -> str:
         """The key of the message in its queue."""
         return self.token or self.id
@@ -550,8 +555,9 @@ def order_of(task: TaskInfo, arguments: bytes) -> str:
     return _digest([text])
 
 
-def lent_line(order: str, lender: str) -> str:
-    """Name the line of a job's descendants that have its order value."""
+def lent_line(line: str, lender: str) -> str:
+    """Name the line of a job's descendants that have its order value, given the job's own line."""
+    order, _, _ = line.partition(":")
     return f"{order}:{lender}"
 
 

@@ -82,6 +82,8 @@ that party learns whether the job may have run.
 """
 BATCH_INCOMPLETE: Final = "BatchIncomplete"
 """The type of the error of a continuation that has waited in vain."""
+DEADLOCK: Final = "Deadlock"
+"""The type of the error of a child that is cancelled to break a cycle of waits (rule J23)."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -352,6 +354,13 @@ class Status(Struct, frozen=True, omit_defaults=True):
     def ended(self, phase: Phase, now_ms: int) -> Status:
         """Return this status with a final phase."""
         return replace(self, phase=phase, finished_ms=now_ms)
+
+    @property
+    def fatal_error(self) -> Failure | None:
+        """The error that has ended the job, if one has."""
+        last = self.last_error
+        is_deadlocked = last is not None and (last.type, last.at_ms) == (DEADLOCK, self.finished_ms)
+        return last if self.phase == "failed" or is_deadlocked else None
 
     def with_error(self, failure: Failure) -> Status:
         if failure in self.errors:  # a write whose outcome was unknown is repeated
@@ -713,8 +722,8 @@ def failure_of(status: Status) -> JobFailed:
     """Return the error for those who wait for the result of a job that has ended without one."""
     call = status.call
     state = status.phase
-    last = status.last_error
-    if state != "failed" or last is None:
+    last = status.fatal_error
+    if last is None:
         return JobFailed(id=call.id, task=call.task, state=state)
     return JobFailed(
         id=call.id,

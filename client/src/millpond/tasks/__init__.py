@@ -43,7 +43,7 @@ from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._log_fields import JobLogFilter, log_fields
 from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue
-from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout, Suspended
+from millpond.tasks._raised import Deadlock, InvalidMessage, JobCancelled, SignalTimeout, Suspended
 from millpond.tasks._rules.filters import JobFilter, failure_kind
 from millpond.tasks._rules.jobs import Enqueued
 from millpond.tasks._rules.output_reading import OutputItem
@@ -71,6 +71,7 @@ __all__ = [
     "BulkTask",
     "ChildInfo",
     "Current",
+    "Deadlock",
     "Enqueued",
     "Fail",
     "FailedAttempt",

@@ -99,6 +99,13 @@ class InvalidMessage(ValueError):
     """
 
 
+class Deadlock(Exception):
+    """The exception from a wait for the result of a job that cannot run until the calling job has ended.
+
+    That job needs an `order` value which the caller holds. Like `Fail`, the exception is not retried.
+    """
+
+
 class JobCancelled(Exception):
     """The exception that steps and waits raise once their job has been cancelled.
 

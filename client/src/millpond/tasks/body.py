@@ -39,7 +39,7 @@ from millpond._runtime import process
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._including import import_all
-from millpond.tasks._raised import Snooze, Suspended, described
+from millpond.tasks._raised import Deadlock, Snooze, Suspended, described
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
@@ -336,7 +336,7 @@ def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> A
         return outcome_of_error("unfit", error)
     if isinstance(error, Snooze):
         return AttemptOutcome("snooze", seconds=error.seconds)
-    if isinstance(error, (Fail, *task.settings.fail_on)):  # these are not retried
+    if isinstance(error, (Fail, Deadlock, *task.settings.fail_on)):  # these are not retried
         return outcome_of_error("fail", error)
     return outcome_of_error("error", error)
 

@@ -27,7 +27,15 @@ from millpond._jobs.history import Kind
 from millpond._jobs.owner.commands import Delivery
 from millpond._jobs.sizes import ADVICE, too_large
 from millpond._jobs.status import Progress, time_of
-from millpond.tasks._raised import BranchBlock, Snooze, Suspended, running_branch, running_job, running_step
+from millpond.tasks._raised import (
+    BranchBlock,
+    Deadlock,
+    Snooze,
+    Suspended,
+    running_branch,
+    running_job,
+    running_step,
+)
 from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.describing import member_ids
 from millpond.tasks._rules.passes import Admission
@@ -225,7 +233,7 @@ class Current(StepCalls):
     def _is_lasting(self, error: BaseException) -> bool:
         """Whether an exception would fail the job without retries."""
         task = self._app.find_task(self.task)
-        if isinstance(error, Fail):
+        if isinstance(error, Fail | Deadlock):
             return True
         return task is not None and isinstance(error, task.settings.fail_on)
 

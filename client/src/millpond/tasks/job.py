@@ -112,6 +112,7 @@ class Job(Generic[R]):
             UnknownJob: The job does not exist, or is no longer retained.
             InvalidRecord: The result cannot be restored as the task returned it.
             InvalidRequest: The job waits for the commit of this thread's Django transaction.
+            Deadlock: The caller is a job, and this job waits for the caller's `order` value.
 
         Example:
             ```python
@@ -154,6 +155,7 @@ class Job(Generic[R]):
             UnknownJob: The job does not exist, or is no longer retained.
             InvalidRecord: The result cannot be restored as the task returned it.
             InvalidRequest: The job waits for the commit of this thread's Django transaction.
+            Deadlock: The caller is a job, and this job waits for the caller's `order` value.
         """
         waiting = self._waiting(timeout)
         view = None
@@ -168,7 +170,7 @@ class Job(Generic[R]):
     def _fast_read(self, timeout: Duration | None) -> FastRead | None:
         """Prepare a wait on the fast path (rule N6). Only a job that this process has sent can take it."""
         session = self._app.session
-        if self._sent is None or (fast_path := session.fast_path) is None:
+        if self._sent is None or _holder_of_order() or (fast_path := session.fast_path) is None:
             return None
         seconds = session.seconds_of(timeout)
         if seconds == 0:
@@ -186,6 +188,7 @@ class Job(Generic[R]):
         """Return the work that waits for the job's end on the normal path. Its timeout counts from now."""
         self._check_commit()
         planned_ms = self._app.session.until_ms(timeout)
+        holder = _holder_of_order()
 
         async def waiting(jobs: Jobs) -> View:
             until_ms = planned_ms
@@ -194,7 +197,7 @@ class Job(Generic[R]):
             if self._is_edit:
                 job = await self._job_of_edit(timeout, jobs, until_ms)
                 return await wait(jobs, job, self._lane, until_ms)
-            return await wait(jobs, self.id, self._lane, until_ms, is_coming=self.is_coming)
+            return await wait(jobs, self.id, self._lane, until_ms, is_coming=self.is_coming, holder=holder)
 
         return waiting
 
@@ -480,6 +483,12 @@ def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> 
     return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 
 
+def _holder_of_order() -> str:
+    """Return the running job's ID, if other jobs may wait for it in a line."""
+    job = running_job.get()
+    return job.id if job is not None and job.message.holds_order else ""
+
+
 def note_send(what: str) -> None:
     """Tell the running job, if any, of a send without an ID. `what` follows "the body"."""
     if (job := running_job.get()) is not None:
@@ -587,6 +596,7 @@ class Batch(Generic[R]):
         Raises:
             JobFailed: A job failed, was cancelled or expired, and the batch does not have `errors="collect"`.
             OperationTimeout: The jobs did not all finish within `timeout`.
+            Deadlock: The caller is a job, and one of these jobs waits for the caller's `order` value.
         """
         return self._results_of(self._app.session.wait(self._waiting(timeout), timeout), timeout)
 
@@ -604,6 +614,7 @@ class Batch(Generic[R]):
         Raises:
             JobFailed: A job failed, was cancelled or expired, and the batch does not have `errors="collect"`.
             OperationTimeout: The jobs did not all finish within `timeout`.
+            Deadlock: The caller is a job, and one of these jobs waits for the caller's `order` value.
         """
         return self._results_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
 
@@ -661,13 +672,16 @@ class Batch(Generic[R]):
         ids = [job.id for job in self.jobs]
         planned_ms = self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
+        holder = _holder_of_order()
 
         async def waiting(jobs: Jobs) -> list[Status]:
             since_ms = jobs.port.now_ms() if self._since_ms is None else self._since_ms
             until_ms = planned_ms
             if timeout is None:
                 until_ms = await self._app.session.skip_sleeps(ids)
-            return await wait_for_all(jobs, ids, self._lane, until_ms, since_ms=since_ms, **options)
+            return await wait_for_all(
+                jobs, ids, self._lane, until_ms, since_ms=since_ms, holder=holder, **options
+            )
 
         return waiting
 

@@ -137,6 +137,8 @@ class Cancel(_Command, frozen=True):
     """For a child: the parent's round that is cancelled."""
     force: bool = False
     """Whether a job with steps ends without a further pass."""
+    deadlock: str = ""
+    """The error of a child that would wait for its turn forever. If it has its turn, it stays (rule J23)."""
 
 
 class Withdrawn(_Command, frozen=True):

@@ -160,8 +160,7 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
     for ticket in owned.spent_tickets:
         command: Command = Leave(call.id, ticket.line, ticket.id)
         if ticket.state == "lent":
-            order, _, _ = ticket.line.partition(":")
-            command = Reclaim(call.id, lent_line(order, call.id), ticket.id)
+            command = Reclaim(call.id, lent_line(ticket.line, call.id), ticket.id)
         effects.append(Send((command,)))
     if owned.uncancelled:
         children = owned.uncancelled[0]
@@ -242,11 +241,11 @@ def _end_for(status: Status, watcher: Watcher) -> MemberEnded:
 
 
 def _error_for_parent(child: Status) -> Raised | None:
-    """Return why an ended child has no result. The error of a cancelled or expired child has no type."""
+    """Return why an ended child has no result. The error has no type unless an error has ended it."""
     if child.phase == "done":
         return None
     facts = Raw(encode({"id": child.call.id, "task": child.call.task, "state": child.phase}))
-    last = child.last_error
-    if child.phase != "failed" or last is None:
+    last = child.fatal_error
+    if last is None:
         return Raised("", "", "", attributes=facts)
     return Raised(last.type, last.message, last.traceback, attributes=facts)

@@ -33,6 +33,7 @@ from millpond._jobs.owner.effects import edit_key, message_name
 from millpond._jobs.owner.records import (
     described,
     is_restored,
+    lacks_turn,
     load,
     owned_of,
     resumed,
@@ -45,7 +46,16 @@ from millpond._jobs.owner.records import (
 )
 from millpond._jobs.owner.steps import Steps, may_have_history
 from millpond._jobs.ownership import Children, Watcher
-from millpond._jobs.status import FAILED_MS, Status, cancelled, concluded, kept_ms, stamp_of
+from millpond._jobs.status import (
+    DEADLOCK,
+    FAILED_MS,
+    Failure,
+    Status,
+    cancelled,
+    concluded,
+    kept_ms,
+    stamp_of,
+)
 
 BULK_MS: Final = 60_000
 """How long a caller that cancels many jobs has to take their messages back. Then the owner does."""
@@ -141,6 +151,10 @@ def cancel(change: Change, command: Cancel) -> Answer:
         return Unknown()
     if is_undecided(status):
         return Later()
+    if command.deadlock:
+        if not lacks_turn(change, status):
+            return Done()
+        status = status.with_error(Failure(0, DEADLOCK, command.deadlock, "", change.now_ms))
 
     if command.is_child and command.round < owned_of(status).round:  # its parent has started it again since
         return Done()

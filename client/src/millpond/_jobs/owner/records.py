@@ -182,7 +182,7 @@ def to_be_produced(change: Change, status: Status) -> Status:
     return with_owned(status, stage="posting", token=token, wake_ms=None)
 
 
-def _line_of(status: Status) -> str:
+def line_of(status: Status) -> str:
     """Name the line of a job with an order. While a job with the same value waits for this one, it has lent
     its turn to a line of its descendants.
     """
@@ -198,14 +198,14 @@ def lacks_turn(change: Change, status: Status) -> bool:
     if not status.call.order or status.is_final:
         return False
     ticket = owned_of(status).ticket
-    if ticket is None or ticket.line != _line_of(status):
+    if ticket is None or ticket.line != line_of(status):
         return True
     return ticket.state != "first" or ticket.home != change.partition.home
 
 
 def _in_line(change: Change, status: Status) -> Status:
     """Let a job without a message join its line. If it has a ticket for that line, it keeps its place."""
-    line = _line_of(status)
+    line = line_of(status)
     ticket = owned_of(status).ticket
     if ticket is None or ticket.line != line:
         status = without_ticket(status)

@@ -33,7 +33,7 @@ from millpond._jobs.history import (
 )
 from millpond._jobs.owner.commands import Delivery, Done, Emit, Page, Peek, Peeked, Store
 from millpond._jobs.status import Status
-from millpond.tasks._rules import children
+from millpond.tasks._rules import children, deadlocks
 from millpond.tasks._rules.batches import RENEWED_MS
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.output_reading import all_lines
@@ -671,6 +671,10 @@ class Pass:
             if self._latest.is_overfull:
                 raise history_too_large()
             await children.enqueue(jobs, self._call, entry, calls, unfinished, is_new=is_new)
+            may_wait_in_line = not is_new or any(call.order for call in calls)
+            if self._call.holds_order and may_wait_in_line:
+                awaited = deadlocks.awaited_children(self.history, entry, self._now_ms(jobs))
+                await deadlocks.resolve(jobs.port, self._call.id, awaited)
             if is_overdue:  # only the ends of the cancelled children wake the job now
                 entry = replace(entry, until_ms=None)
             self._wait(entry)

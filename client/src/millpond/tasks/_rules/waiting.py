@@ -11,6 +11,7 @@ from typing import Final
 
 from millpond._jobs.backend_types import Stored
 from millpond._jobs.status import JOB, Status, View, status_in
+from millpond.tasks._rules import deadlocks
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER
 from millpond.tasks._rules.port import earlier_now_ms
@@ -32,9 +33,11 @@ async def wait(
     *,
     is_coming: bool = False,
     is_enough: Callable[[Status], bool] | None = None,
+    holder: str = "",
 ) -> View:
     """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, the job is known to exist,
     unless it `is_coming` from an outbox. An unfinished job is returned as soon as its status `is_enough`.
+    `holder` is the job that waits, if it holds an order value. Raises Deadlock if `job` needs that value.
     """
     view: View | None = None
     if lane is None:
@@ -57,6 +60,8 @@ async def wait(
         if left_s == 0 and has_current_view:
             break
         try:
+            if holder and left_s:
+                await deadlocks.check_wait(jobs.port, holder, job)
             stored = await next_status(JOB + job, version, min(poll_s, left_s)) if left_s else None
             if stored is None:
                 polls += 1
@@ -112,6 +117,7 @@ async def wait_for_all(
     collects: bool,
     is_coming: bool = False,
     since_ms: int | None = None,
+    holder: str = "",
 ) -> list[Status]:
     """Return the statuses of jobs when all have ended.
 
@@ -144,7 +150,7 @@ async def wait_for_all(
 
             if awaited in ended:
                 awaited = left[-1]
-            status = (await wait(jobs, awaited, lane, until_ms, is_coming=is_coming)).status
+            status = (await wait(jobs, awaited, lane, until_ms, is_coming=is_coming, holder=holder)).status
             ended[awaited] = status
             is_collected = collects and status.is_final
             if status.phase != "done" and not is_collected:

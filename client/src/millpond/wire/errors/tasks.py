@@ -41,7 +41,8 @@ class JobFailed(MillpondError, code=ErrorCode.JOB_FAILED, status="ABORTED"):
     """A job finished without a result.
 
     `state` is `"failed"`, `"cancelled"` or `"expired"`. For a failed job, `type`, `message` and `traceback`
-    describe the exception from its last attempt.
+    describe the exception from its last attempt. A child that was cancelled to break a deadlock has the
+    `type` `"Deadlock"`.
     """
 
     id: str
@@ -52,5 +53,6 @@ class JobFailed(MillpondError, code=ErrorCode.JOB_FAILED, status="ABORTED"):
     traceback: str = ""
 
     def __str__(self) -> str:
-        how = f"has failed: {self.type}: {self.message}" if self.state == "failed" else f"is {self.state}"
-        return f"job {self.id} of task {self.task} {how}"
+        how = "has failed" if self.state == "failed" else f"is {self.state}"
+        why = f": {self.type}: {self.message}" if self.type else ""
+        return f"job {self.id} of task {self.task} {how}{why}"
