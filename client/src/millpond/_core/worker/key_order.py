@@ -17,30 +17,26 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class _KeyQueue(Generic[T]):
-    """The unsettled messages of one key."""
-
-    __slots__ = ("offsets", "started_offset", "unstarted")
-
-    def __init__(self) -> None:
-        self.offsets: list[int] = []
-        """The offsets of the unsettled messages, in order."""
-        self.unstarted: dict[int, tuple[float, T]] = {}
-        """The messages that have not started, by offset, each with its earliest start time. A failed message
-        that awaits its redelivery is only in `offsets`.
-        """
-        self.started_offset: int | None = None
-        """The offset of the one message that has started, until it is settled or its failure is durable."""
-
-
 class KeyOrder(Generic[T]):
-    """The unsettled messages of one partition, queued by key. Messages are identified by offset."""
+    """The unsettled messages of one partition, queued by key. Messages are identified by offset.
+
+    A key has one list and no other object of its own: with many keys, allocating and garbage-collecting
+    those would be a worker's main cost.
+    """
 
     def __init__(self) -> None:
-        self._queues: dict[Hashable, _KeyQueue[T]] = {}
-        """The queue of each key that has unsettled messages. No queue is empty."""
+        self._queues: dict[Hashable, list[int]] = {}
+        """The offsets of each key's unsettled messages, in order. No queue is empty."""
         self._keys: dict[int, Hashable] = {}
         """The keys of all unsettled messages, by offset."""
+        self._unstarted: dict[int, T] = {}
+        """The messages that have not started, by offset. A failed message that awaits its redelivery is not
+        among them.
+        """
+        self._begin_at: dict[int, float] = {}
+        """The earliest start time of each message of `_unstarted`."""
+        self._started: dict[Hashable, int] = {}
+        """The offset of each key's one started message, until it is settled or its failure is durable."""
         self._changed: dict[Hashable, None] = {}
         """Keys whose first message may now be able to start."""
         self._delayed: list[tuple[float, int]] = []
@@ -53,13 +49,11 @@ class KeyOrder(Generic[T]):
 
     def add(self, offset: int, key: Hashable, message: T, begin_at: float = 0.0) -> None:
         """Add a delivered or redelivered message. It must not start before `begin_at`."""
-        key_queue = self._queues.get(key)
-        if key_queue is None:
-            key_queue = self._queues[key] = _KeyQueue()
         if offset not in self._keys:
             self._keys[offset] = key
-            insort(key_queue.offsets, offset)
-        key_queue.unstarted[offset] = (begin_at, message)
+            insort(self._queues.setdefault(key, []), offset)
+        self._unstarted[offset] = message
+        self._begin_at[offset] = begin_at
         self._changed[key] = None
 
     def begin(self, now: float) -> list[T]:
@@ -70,19 +64,19 @@ class KeyOrder(Generic[T]):
                 self._changed[self._keys[offset]] = None
         begun = []
         for key in self._changed:
-            key_queue = self._queues.get(key)
-            if key_queue is None or key_queue.started_offset is not None:
+            offsets = self._queues.get(key)
+            if offsets is None or key in self._started:
                 continue
-            first = key_queue.offsets[0]
-            if first not in key_queue.unstarted:
+            first = offsets[0]
+            begin_at = self._begin_at.get(first)
+            if begin_at is None:
                 continue  # the message failed, and will be redelivered
-            begin_at, message = key_queue.unstarted[first]
             if begin_at > now:
                 heapq.heappush(self._delayed, (begin_at, first))
                 continue
-            del key_queue.unstarted[first]
-            key_queue.started_offset = first
-            begun.append(message)
+            del self._begin_at[first]
+            self._started[key] = first
+            begun.append(self._unstarted.pop(first))
         self._changed.clear()
         return begun
 
@@ -95,30 +89,30 @@ class KeyOrder(Generic[T]):
         if offset not in self._keys:
             return
         key = self._keys[offset]
-        key_queue = self._queues[key]
-        if key_queue.started_offset == offset and offset in key_queue.unstarted:
-            key_queue.started_offset = None  # its lease had ended, and it has come again meanwhile
-            self._changed[key] = None
-            return
-        del self._keys[offset]
-        del key_queue.offsets[bisect_left(key_queue.offsets, offset)]
-        key_queue.unstarted.pop(offset, None)
-        if key_queue.started_offset == offset:
-            key_queue.started_offset = None
-        if key_queue.offsets:
-            self._changed[key] = None
+        if self._started.get(key) != offset:
+            self.remove(offset)
         else:
+            del self._started[key]
+            if offset in self._unstarted:  # its lease had ended, and it has come again meanwhile
+                self._changed[key] = None
+                return
+        del self._keys[offset]
+        offsets = self._queues[key]
+        if len(offsets) == 1:
             del self._queues[key]
+        else:
+            del offsets[bisect_left(offsets, offset)]
+            self._changed[key] = None
 
     def failed(self, offset: int) -> None:
         """Note that a message's nack or release is durable. The message will be redelivered."""
         if offset in self._keys:
-            key_queue = self._queues[self._keys[offset]]
-            if key_queue.started_offset == offset:
-                key_queue.started_offset = None
-            if key_queue.unstarted:
+            key = self._keys[offset]
+            if self._started.get(key) == offset:
+                del self._started[key]
+            if any(other in self._unstarted for other in self._queues[key]):
                 # Successors wait here for the failed message, or it has been redelivered already.
-                self._changed[self._keys[offset]] = None
+                self._changed[key] = None
             else:
                 # Forget the key, since another worker may get the message. If this worker gets it, the
                 # message arrives before all others of its key.
@@ -126,30 +120,21 @@ class KeyOrder(Generic[T]):
 
     def remove(self, offset: int) -> T | None:
         """Remove and return a message that has not started. It blocks its key until it is `settled`."""
-        if offset not in self._keys:
-            return None
-        _, message = self._queues[self._keys[offset]].unstarted.pop(offset, (0.0, None))
-        return message
+        self._begin_at.pop(offset, None)
+        return self._unstarted.pop(offset, None)
 
     def remove_all(self) -> list[T]:
         """Remove and return the messages that have not started. They block their keys, as in `remove`."""
-        removed = [message for queue in self._queues.values() for _, message in queue.unstarted.values()]
-        for queue in self._queues.values():
-            queue.unstarted.clear()
+        unstarted = self._unstarted
+        removed = [unstarted[at] for offsets in self._queues.values() for at in offsets if at in unstarted]
+        unstarted.clear()
+        self._begin_at.clear()
         return removed
 
     def reset(self) -> list[T]:
         """Remove and return the messages that have not started. The broker will deliver them again."""
-        dropped = []
-        for key, key_queue in list(self._queues.items()):
-            dropped += [message for _, message in key_queue.unstarted.values()]
-            for offset in key_queue.offsets:
-                if offset != key_queue.started_offset:
-                    del self._keys[offset]
-            key_queue.unstarted.clear()
-            if key_queue.started_offset is None:
-                del self._queues[key]
-            else:
-                key_queue.offsets = [key_queue.started_offset]
+        dropped = self.remove_all()
+        self._queues = {key: [offset] for key, offset in self._started.items()}
+        self._keys = {offset: key for key, offset in self._started.items()}
         self._delayed.clear()
         return dropped

@@ -77,7 +77,10 @@ class ByKey:
                 return
         elif at and free[0] not in self.offered:
             return  # the first record waits for its time or a slot
-        for offset in free[at : max(0, self._pace.leased_max(line.key) - len(line.busy))]:
+        end = 1
+        if line.busy or len(free) > 1:  # the pace limits only successors
+            end = max(0, self._pace.leased_max(line.key) - len(line.busy))
+        for offset in free[at:end]:
             if offset not in self.admitted:
                 break
             if offset >= self._end:

@@ -15,7 +15,6 @@ The key of two sorts of records is not known, so nothing is offered past them (`
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
@@ -210,7 +209,7 @@ class InOrder(Deferring):
             for unread in self._unread.pop(part):
                 self._admitted.difference_update(range(*unread))
         lines = self._lines
-        counts: Counter[Line] = Counter()
+        counts: dict[Line, int] = {}
         for offset in among(lines.records, ended):
             line, _ = lines.records[offset]
             was_busy = is_busy(line, offset)
@@ -218,12 +217,12 @@ class InOrder(Deferring):
                 self._by_key.withdraw(line)
                 self._admitted.discard(offset)
             lines.remove(offset, is_busy=was_busy)
-            counts[line] += was_busy
+            counts[line] = counts.get(line, 0) + was_busy
         if counts:
             self._patient_until_ms = self._by_key.now_ms + PATIENCE_MS
         has_deferred = self._deferred.count > 0
         for line, count in counts.items():
-            if line or (has_deferred and line.key in self._index):
+            if line.busy or line.free or (has_deferred and line.key in self._index):
                 self._pace.note(line.key, count)
                 self._want(line.key)
                 self._go_on(line)
@@ -259,7 +258,12 @@ class InOrder(Deferring):
         start, end = records
         room = self._room_for_new(room)
         is_behind = not self._is_keyless and self._has_deferred(key)
-        count = 0 if is_behind else self._room_of(key, size_bytes)
+        if is_behind:
+            count = 0
+        elif end - start == 1 and key not in self._lines.by_key:
+            count = 1  # a key's first record always has room
+        else:
+            count = self._room_of(key, size_bytes)
         if not (count or is_behind) and self._has_enough_keys():
             self._awaits_room = True
             return 0
@@ -273,9 +277,9 @@ class InOrder(Deferring):
         if end <= start:
             return 0
         for offset in range(start, end):
-            self._lines.add(offset, key, size_bytes)
+            line = self._lines.add(offset, key, size_bytes)
             self._admitted.add(offset)
-        self._by_key.offer(self._lines.by_key[key])
+        self._by_key.offer(line)
         return end - start
 
     def _has_enough_keys(self) -> bool:
