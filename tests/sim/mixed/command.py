@@ -16,11 +16,20 @@ from tests.sim.cluster.command import print_totals
 from tests.sim.cluster.covered import covering, printing_lines
 from tests.sim.mixed import reach
 from tests.sim.mixed.features import Meeting, meetings_told
-from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, plan_with_standby, plan_with_tasks, run
+from tests.sim.mixed.run import (
+    RUN_SECONDS,
+    MixedReport,
+    Plan,
+    plan_with_order,
+    plan_with_standby,
+    plan_with_tasks,
+    run,
+)
 from tests.sim.runner import conclude, run_seeds
 
 PLANS = {
     "--tasks": (plan_with_tasks, "only jobs with steps, with purges and restores"),
+    "--order": (plan_with_order, "only an ordered queue with a backlog"),
     "--standby": (plan_with_standby, "a second cluster, and few features"),
 }
 

@@ -48,9 +48,11 @@ from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import QueueMachine
 from millpond_broker.core.queues.pending_changes import Step
+from millpond_broker.core.queues.placement.by_key import ByKey
 from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
+from millpond_broker.core.queues.placement.lines import KeyPace
 from millpond_broker.core.queues.slots import SlotWaitList
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
@@ -879,6 +881,12 @@ BACKLOGS: Final = (
         ("out-of-order",),
         ((InOrder, "_has_deferred", _nothing),),
         backlog_of("order", cancels_a_waiting_job=0, then=the_members_are_replaced),
+    ),
+    Mutant(
+        "any worker gets a successor, even of a slow key (rule Q7)",
+        ("out-of-order",),
+        ((ByKey, "_may_follow", lambda *_: True), (KeyPace, "leased_max", lambda *_: 2)),
+        backlog_of("order", patients=2, cancels_a_waiting_job=0),
     ),
     Mutant(
         "all keys share one turn (rule Q19)",

@@ -23,7 +23,7 @@ from tests.sim.cluster.run import ALL_FAULTS, HEAL_SECONDS, MANY_EVERY, START_SE
 from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
-from tests.sim.mixed import features, judge, ledger, losses, reach
+from tests.sim.mixed import backlogs, features, judge, ledger, losses, reach
 from tests.sim.mixed.admins import TopicCreator
 from tests.sim.mixed.context import Phase, RunContext
 from tests.sim.mixed.cron import wrong_with_runs
@@ -68,6 +68,12 @@ class Plan:
 def plan_with_tasks(seed: int, seconds: float = RUN_SECONDS) -> Plan:
     """Return a run of `orders`, under the faults that the seed draws."""
     return Plan(seed, seconds, features=("tasks",))
+
+
+def plan_with_order(seed: int, seconds: float = RUN_SECONDS) -> Plan:
+    """Return a run of an ordered queue's backlog, under the faults that the seed draws."""
+    kinds = [kind for kind, options in backlogs.KINDS.items() if "order" in options]
+    return Plan(seed, seconds, features=("backlogs",), knobs={"backlog": kinds[seed // 2 % len(kinds)]})
 
 
 def plan_with_standby(seed: int, seconds: float = RUN_SECONDS) -> Plan:
