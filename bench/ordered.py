@@ -1,7 +1,7 @@
-"""What an ordered queue does in one partition of one broker: `python -m bench.ordered`.
+"""What an ordered queue does in one partition: `python -m bench.ordered`.
 
 It uses only calls that the previous release has too, so the same file measures both. All workers run in this
-process.
+process. Each case has a new cluster: `blocked_keys` of three brokers, and the others of one.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ async def until(holds: Callable[[], object]) -> None:
         await asyncio.sleep(0.005)
 
 
-async def empty_handlers(client: Client) -> str:
+async def empty_handlers(client: Client, _cluster: LocalCluster) -> str:
     """Messages a second of one worker, by the number of keys."""
     rates = {}
     for keys in (1, 100, 100_000):
@@ -74,7 +74,7 @@ async def empty_handlers(client: Client) -> str:
     return f"messages a second by keys: {rates}"
 
 
-async def more_workers(client: Client) -> str:
+async def more_workers(client: Client, _cluster: LocalCluster) -> str:
     """Eight workers against one, with 500 keys and handlers of 100 ms."""
     done = Counter[int]()
     for workers in (1, 8):
@@ -94,7 +94,7 @@ async def more_workers(client: Client) -> str:
     return f"eight workers do {done[-8] / done[-1]:.2f} times as much as one"
 
 
-async def deploy(client: Client) -> str:
+async def deploy(client: Client, _cluster: LocalCluster) -> str:
     """The longest pause of other keys while a worker joins, and another stops during a handler of 15 s."""
     times = list[float]()
 
@@ -112,7 +112,7 @@ async def deploy(client: Client) -> str:
     return f"the longest pause is {max(later - earlier for earlier, later in pairwise(times)):.2f} s"
 
 
-async def quiet_key(client: Client) -> str:
+async def quiet_key(client: Client, _cluster: LocalCluster) -> str:
     """How many messages a busy key runs at most before a quiet one, behind 100 keys with 400 each."""
     begun = Counter[bytes]()
     before_quiet = Counter[bytes]()
@@ -132,46 +132,80 @@ async def quiet_key(client: Client) -> str:
     return f"a busy key begins at most {max(before_quiet.values(), default=0)} before the quiet one"
 
 
-async def blocked_keys(client: Client) -> str:
-    """The pace of 1,000 healthy keys behind 100,000 blocked ones with a million messages, and without."""
+class Customers:
+    """A handler that fails for an hour on negative keys, and checks the order of all keys."""
+
+    def __init__(self) -> None:
+        self.blocked = dict[bytes, int]()
+        """The offset of each blocked key's first message."""
+        self.healthy = set[int]()
+        """The offsets of the healthy messages that were handled."""
+        self.out_of_order = 0
+        self._latest = dict[bytes, int]()
+
+    async def call(self, message: Message[Any, Any]) -> None:
+        """Handle a message. One that is redelivered is not out of order."""
+        key, offset = message.key, message.offset
+        if key.startswith(b"-"):
+            self.out_of_order += self.blocked.setdefault(key, offset) != offset
+            message.nack(3600)
+        elif offset not in self.healthy:
+            self.healthy.add(offset)
+            self.out_of_order += offset < self._latest.get(key, 0)
+            self._latest[key] = offset
+
+    async def serve(self, client: Client, topic: str, messages: int) -> float:
+        """Send messages of up to 1,000 healthy keys, and return the seconds until all are handled."""
+        began = time.monotonic()
+        total = len(self.healthy) + messages
+        await send(client, topic, [number % 1000 for number in range(messages)])
+        await until(lambda: len(self.healthy) >= total)
+        return time.monotonic() - began
+
+
+async def blocked_keys(client: Client, cluster: LocalCluster) -> str:
+    """The pace of 1,000 healthy keys behind 100,000 blocked ones with a million messages, and without. Then
+    the time from killing the partition's leader until a new message of a healthy key is handled.
+    """
     seconds = []
     for blocked in (0, 100_000):
-        counts = Counter[bool]()
-
-        async def call(message: Message[Any, Any], counts: Counter[bool] = counts) -> None:
-            is_blocked = message.key.startswith(b"-")
-            counts[is_blocked] += 1
-            if is_blocked:
-                message.nack(3600)
-
+        customers = Customers()
         topic = await filled(client, [-1 - number % 100_000 for number in range(10 * blocked)])
-        async with working(client, topic, call, concurrency=20):
-            await send(client, topic, [0])
-            await until(lambda counts=counts, blocked=blocked: counts[False] and counts[True] >= blocked)  # type: ignore[misc]  # a default
-            began = time.monotonic()
-            await send(client, topic, [number % 1000 for number in range(100_000)])
-            await until(lambda counts=counts: counts[False] > 100_000)  # type: ignore[misc]  # a default
-            seconds.append(time.monotonic() - began)
-    return f"healthy keys have {seconds[0] / seconds[1]:.2f} of their pace behind blocked ones"
+        async with working(client, topic, customers.call, concurrency=20):
+            await customers.serve(client, topic, 1)
+            await until(lambda seen=customers.blocked, blocked=blocked: len(seen) >= blocked)  # type: ignore[misc]  # a default
+            seconds.append(await customers.serve(client, topic, 100_000))
+            if blocked:
+                leader = await asyncio.to_thread(cluster.leader, topic)
+                assert leader is not None
+                killed = time.monotonic()
+                cluster.kill(leader)
+                await customers.serve(client, topic, 1)
+                failover_seconds = time.monotonic() - killed
+                seconds.append(await customers.serve(client, topic, 100_000))
+        assert not customers.out_of_order, f"{customers.out_of_order} messages were out of order"
+    return (
+        f"healthy keys have {seconds[0] / seconds[1]:.2f} of their pace behind blocked ones; "
+        f"a failover stalls them for {failover_seconds:.1f} s, and leaves them {seconds[0] / seconds[2]:.2f}"
+    )
 
 
 CASES = {case.__name__: case for case in (empty_handlers, more_workers, deploy, quiet_key, blocked_keys)}
 
 
-async def measure(bootstrap: str, names: Sequence[str]) -> None:
+async def measure(names: Sequence[str]) -> None:
     """Print the result of each case."""
-    async with millpond.connect(bootstrap) as client:
-        for name in names:
-            async with asyncio.timeout(SECONDS_MAX):
-                print(f"{name}: {await CASES[name](client)}", flush=True)
+    for name in names:
+        cluster = LocalCluster(brokers=3 if CASES[name] is blocked_keys else 1)
+        async with cluster, millpond.connect(cluster.bootstrap) as client, asyncio.timeout(SECONDS_MAX):
+            print(f"{name}: {await CASES[name](client, cluster)}", flush=True)
 
 
 def main() -> None:
     """Run the cases that the command line names, or all."""
     parser = argparse.ArgumentParser(prog="python -m bench.ordered", description=__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    with LocalCluster(brokers=1) as cluster:
-        asyncio.run(measure(cluster.bootstrap, parser.parse_args().cases))
+    asyncio.run(measure(parser.parse_args().cases))
 
 
 if __name__ == "__main__":

@@ -277,9 +277,9 @@ class InOrder(Deferring):
         if end <= start:
             return 0
         for offset in range(start, end):
-            line = self._lines.add(offset, key, size_bytes)
+            self._lines.add(offset, key, size_bytes)
             self._admitted.add(offset)
-        self._by_key.offer(line)
+        self._by_key.offer(self._lines.by_key[key])
         return end - start
 
     def _has_enough_keys(self) -> bool:
