@@ -43,6 +43,8 @@ class Worker:
     running: set = field(default_factory=set)
     sent: dict = field(default_factory=dict)
     """The outcomes that have no answer yet."""
+    again: dict = field(default_factory=dict)
+    """The new lease of each record that was redelivered before the answer to its outcome."""
     awaited: set = field(default_factory=set)
     """Records that have failed, and that its other records wait for."""
 
@@ -127,6 +129,7 @@ class World:
     def connect(self, worker):
         """It drops what it has not begun, names the rest, and repeats its outcomes."""
         worker.awaited.clear()
+        worker.again.clear()
         worker.leases = {
             at: it for at, it in worker.leases.items() if at in worker.running | worker.sent.keys()
         }
@@ -151,6 +154,9 @@ class World:
                 self.note_stored(offset, answer)
             elif any(self.lines[at] == self.lines[offset] for at in worker.leases):
                 worker.awaited.add(offset)
+            if offset in worker.again:
+                worker.leases[offset] = worker.again.pop(offset)
+                worker.awaited.discard(offset)
 
         settlement = Settlement(answered, worker.leases[offset].ticket, Range(offset, offset + 1), **outcome)
         self.table.settle(worker.name, settlement, self.now_ms)
@@ -173,7 +179,8 @@ class World:
         for lease in self.table.take(worker.name, self.random.randrange(8), self.now):
             for offset in range(*lease.records):
                 if offset in worker.leases:
-                    continue  # the answer to its outcome is late; the next connection gives this lease back
+                    worker.again[offset] = lease
+                    continue
                 worker.leases[offset] = lease
                 worker.awaited.discard(offset)
         blocked = set()
