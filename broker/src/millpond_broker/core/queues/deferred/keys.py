@@ -27,6 +27,8 @@ SLOT: Final = 3 << 62
 KINDS: Final = (TIME, ORDER, TURN, SLOT)
 _BUCKET_SHIFT: Final = 52
 """A key's first 12 bits choose its bucket in the index. So all keys of a bucket have the same kind."""
+ABSENT_MAX: Final = 4096
+"""How many keys the index remembers to have no records. That covers the keys that flow at one time."""
 
 
 def key_of_kind(kind: int, hashed: int) -> int:
@@ -58,9 +60,14 @@ class KeyIndex:
         """The number of distinct keys, by kind."""
         self._record_counts: Final[dict[int, Counter[int]]] = {kind: Counter() for kind in KINDS}
         """The number of records, by kind and then by page. No entry is 0."""
+        self._absent: Final[set[int]] = set()
+        """Some keys without records. Each message of a healthy key asks for its key, and a search of a large
+        index would slow it down.
+        """
 
     def change(self, key: int, page: int, count: int) -> None:
         """Add `count`, which may be negative, to the number of a key's records in a page."""
+        self._absent.discard(key)
         kind = key & KIND
         records_by_page = self._record_counts[kind]
         records_by_page[page] += count
@@ -103,10 +110,15 @@ class KeyIndex:
     # --- one key --------------------------------------------------------------------------------------
 
     def __contains__(self, key: int) -> bool:
-        bucket = self._buckets.get(key >> _BUCKET_SHIFT)
-        if bucket is None:
+        if not self._buckets or key in self._absent:
             return False
-        return bucket.keys[bisect_right(bucket.keys, key) - 1] == key
+        bucket = self._buckets.get(key >> _BUCKET_SHIFT)
+        if bucket is not None and bucket.keys[bisect_right(bucket.keys, key) - 1] == key:
+            return True
+        if len(self._absent) >= ABSENT_MAX:
+            self._absent.clear()
+        self._absent.add(key)
+        return False
 
     def pages_of(self, key: int) -> Sequence[int]:
         """Return the pages that have records of a key, in order."""
