@@ -10,7 +10,7 @@ import pytest
 
 from millpond._jobs.owner.machine import checks_for
 from millpond.errors import InvalidConfig, UnsupportedFormat
-from millpond.tasks import App, Deadlock, JobFailed, TaskAdmin, current
+from millpond.tasks import App, Deadlock, JobFailed, JobFilter, TaskAdmin, current
 from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
 from millpond.testing import LocalCluster
@@ -154,6 +154,72 @@ def test_the_clean_up_of_a_child_comes_before_the_next_job(millpond_tasks, order
     assert ran == ["refund", "last"]
 
 
+def test_a_descendant_of_an_ended_job_waits_for_its_own_turn(millpond_tasks):
+    app, ran, undoes = App("bank"), [], []
+    refund = app.task(name="refund", order="all")(lambda: ran.append("refund"))
+
+    @app.task
+    def between() -> None:
+        try:
+            current().wait("never")
+        finally:
+            if undoes:
+                with current().undoing():
+                    current().call("refund", refund.later())
+
+    @app.task(order="all", graceful_cancel=False)
+    def parent() -> None:
+        current().call("between", between.later())
+
+    @app.task(order="all")
+    def following() -> None:
+        current().wait("go")
+        ran.append("following")
+
+    job, last = parent.enqueue(), following.enqueue()
+    millpond_tasks.drain()
+    undoes.append(True)
+    job.cancel()
+    millpond_tasks.drain()
+    assert ran == []
+    last.signal("go")
+    millpond_tasks.drain()
+    assert ran == ["following", "refund"]
+
+
+def test_a_retried_job_lends_its_turn_to_a_descendant_that_was_called_after_its_end(millpond_tasks):
+    app, attempts, undoes = App("bank"), [], []
+
+    @app.task(order="all", retries=0)
+    def refund() -> None:
+        attempts.append(current().attempt)
+        if current().attempt == 1:
+            raise OSError("503")
+
+    @app.task(retries=0)
+    def between() -> None:
+        try:
+            current().wait("never")
+        finally:
+            if undoes:
+                with current().undoing():
+                    current().call("refund", refund.later())
+
+    @app.task(order="all", graceful_cancel=False)
+    def parent() -> None:
+        current().call("between", between.later())
+
+    job = parent.enqueue()
+    millpond_tasks.drain()
+    undoes.append(True)
+    job.cancel()
+    millpond_tasks.drain()
+    assert attempts == [1]
+    job.retry()
+    millpond_tasks.drain()
+    assert attempts == [1, 2]
+
+
 def test_jobs_from_before_the_order_run_one_at_a_time(world):
     def hold(customer: str) -> None:
         current().wait("go")
@@ -180,6 +246,15 @@ async def test_a_caller_without_the_code_joins_the_same_line(millpond_cluster, n
             second, other = [await tasks.enqueue("send", {"number": number}) for number in (7, 8)]
             assert first.id in (await tasks.info(second.id)).why
             assert (await tasks.info(other.id)).waits_for != "order"
+
+
+async def test_cancelling_a_queue_reaches_the_jobs_in_its_lines(millpond_cluster, name):
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap)) as app:
+        task = app.task(name="send", order="all")(lambda: None)
+        jobs = [await task.aenqueue() for _ in range(4)]
+        async with millpond_cluster.client() as client, TaskAdmin(client, name) as tasks:
+            assert await tasks.change_matching("cancel", JobFilter(queue="default")) == 4
+        assert [(await job.ainfo()).state for job in jobs] == ["cancelled"] * 4
 
 
 async def test_a_burst_worker_runs_a_whole_line(real):
@@ -253,6 +328,28 @@ def test_the_children_of_one_step_leave_a_cycle_together(millpond_tasks):
         millpond_tasks.drain()
     assert sorted(job.info().state for job in (first, second)) == ["done", "failed"]
     assert credited in (["a"] * 30, ["b"] * 30)
+
+
+def test_a_cycle_that_a_new_run_closes_is_broken(world):
+    @world.app.task(order="{account}")
+    def credit(account: str) -> None: ...
+
+    @world.app.task
+    def prepare(account: str) -> None:
+        current().continue_as(credit.later(account))
+
+    @world.app.task(order="{source}")
+    def transfer(source: str, target: str) -> None:
+        current().wait("go")
+        current().call("credit", prepare.later(target))
+
+    jobs = [transfer.enqueue(*pair) for pair in ("ab", "ba")]
+    world.start()
+    world.until(lambda: all(job.info().waits_for == "signal" for job in jobs))
+    for job in jobs:
+        job.signal("go")
+    world.until(lambda: all(job.info().is_final for job in jobs))
+    assert sorted(job.info().state for job in jobs) == ["done", "failed"]
 
 
 def test_a_chain_of_waits_is_no_deadlock(millpond_tasks):

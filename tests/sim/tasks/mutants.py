@@ -10,6 +10,7 @@ from typing import NamedTuple
 from millpond._jobs import identity
 from millpond._jobs.owner import (
     batches,
+    effects,
     finalizing,
     lines,
     output,
@@ -161,6 +162,9 @@ ORDER_MUTANTS = {
         ordered.NO_CYCLE, records.line_of, "lender is not None and", "False and"
     ),
     "no search follows a crash": Mutant(ordered.ENDS, Pass.call, "not is_new or any", "is_new and any"),
+    "no search follows a child's new run": Mutant(
+        ordered.ENDS, effects.owed_effects, "call.is_resumed and call.lenders", "False"
+    ),
     "a chain of waits counts as a cycle": Mutant(
         ordered.NO_CYCLE, deadlocks._search, "status.call.id == waiter", "node.ticket"
     ),

@@ -137,6 +137,9 @@ class Run(steps.Run):
         try:
             if plan == 0:
                 await self.step(rules, with_retries, "nap", lease)
+            elif plan == 3 and call.task == "between":  # a child joins a line in a new run
+                successor = self.call(port, "close", key, depth + 1)
+                return AttemptOutcome("snooze", next_run=NextRun(successor, (), 0))
             elif (plan == 1 and depth < 2) or call.task == "between":
                 await self.call_children(rules, with_retries, port, call)
         except Stopped:

@@ -39,6 +39,8 @@ class Watcher(Struct, frozen=True, omit_defaults=True):
     """The name of the parent's step. It is empty for a continuation."""
     round: int = 0
     """The parent's number of retries when it started this step's children (rule J6)."""
+    ended_lenders: tuple[str, ...] = ()
+    """Ancestors that had ended when the parent called, and so had no turn to lend (rule J21)."""
 
 
 class Request(Struct, frozen=True, omit_defaults=True):

@@ -179,7 +179,9 @@ def read_members(change: Change, command: ReadMembers) -> Answer:
 
 
 def wake(change: Change, command: Wake) -> Answer:
-    """Go on with a job whose children or members a legacy SDK has counted."""
+    """Go on with a job whose children or members a legacy SDK has counted, or whose child has begun a new run
+    in another line.
+    """
     status = load(change, command.job)
     if status is None or status.is_final:
         return Done()
@@ -187,6 +189,11 @@ def wake(change: Change, command: Wake) -> Answer:
         if status.is_suspended:
             change.require("send", status.call)
             save(change, woken(change, status))
+        elif status.call.holds_order:  # its pass may have searched already (rule J23)
+            change.require("send", status.call)
+            steps = Steps.of(change, status)
+            steps.head.wakes += 1
+            steps.save()
         return Done()
 
     is_checked_already = command.checks and status.has_groups

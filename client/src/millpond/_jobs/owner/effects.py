@@ -29,6 +29,7 @@ from millpond._jobs.owner.commands import (
     Offer,
     Reclaim,
     Take,
+    Wake,
 )
 from millpond._jobs.ownership import Application, MessageName, Owned, Request, Ticket, Watcher
 from millpond._jobs.status import Status
@@ -156,7 +157,10 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
             Produce(message, passes_depth=not owned.is_refusable, trace=owned.trace, baggage=owned.baggage)
         )
     if owned.ticket is not None and owned.ticket.state == "joining":
-        effects.append(joining(call, owned.ticket))
+        # A child's new run may close a cycle, which only a pass of its parent finds (rule J23).
+        may_close_cycle = call.is_resumed and call.lenders
+        wakes = [Wake(watcher.job) for watcher in owned.watchers if watcher.step and may_close_cycle]
+        effects.append(Send((*joining(call, owned.ticket).commands, *wakes)))
     for ticket in owned.spent_tickets:
         command: Command = Leave(call.id, ticket.line, ticket.id)
         if ticket.state == "lent":

@@ -188,7 +188,8 @@ def line_of(status: Status) -> str:
     """
     call = status.call
     lender = call.lenders.get(call.order)
-    if lender is not None and any(watcher.step for watcher in owned_of(status).watchers):
+    watchers = owned_of(status).watchers
+    if lender is not None and any(it.step and lender not in it.ended_lenders for it in watchers):
         return lent_line(call.order, lender)
     return call.order
 

@@ -21,7 +21,7 @@ from millpond._jobs.ownership import Watcher
 from millpond._jobs.status import JOB, Status, status_in
 from millpond.tasks._rules.batches import members_of
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.owner_client import TOGETHER
+from millpond.tasks._rules.owner_client import TOGETHER, read_status
 from millpond.wire.errors import InvalidRequest
 
 DIGESTS_PER_ENTRY: Final = 20_000
@@ -110,6 +110,7 @@ async def enqueue(
     """
     batch = id_of_named_batch(entry.batch)
     lenders = (parent.lenders | {parent.order: parent.id}) if parent.order else parent.lenders
+    ended_lenders = await _ended_lenders(jobs, parent, calls)
     as_worker = Jobs(jobs.port, is_worker=True)
     for start in range(0, len(indexes), TOGETHER):
         part = indexes[start : start + TOGETHER]
@@ -121,7 +122,7 @@ async def enqueue(
         commands = []
         for at, status in zip(part, statuses, strict=True):
             member = Member(batch, at, entry.index, True, is_watched=True)
-            watcher = Watcher(parent.id, member, entry.name, entry.tries)
+            watcher = Watcher(parent.id, member, entry.name, entry.tries, ended_lenders)
             if status is None:
                 call = replace(_new_child(entry, calls, member), lenders=lenders)
             elif status.owned is not None and watcher in status.owned.watchers and not is_undecided(status):
@@ -130,6 +131,14 @@ async def enqueue(
                 call = status.call
             commands.append(Enqueue(call.id, call, as_worker.request(is_stored=True, watcher=watcher)))
         await as_worker.enqueue_owned(commands)
+
+
+async def _ended_lenders(jobs: Jobs, parent: TaskCall, calls: Sequence[TaskCall]) -> tuple[str, ...]:
+    """Return the ended ancestors that have the order values of these calls."""
+    orders = {call.order for call in calls} - {parent.order}
+    lenders = [job for order, job in parent.lenders.items() if order in orders]
+    statuses = [await read_status(jobs.port, job) for job in lenders]
+    return tuple(job for job, it in zip(lenders, statuses, strict=True) if it is None or it.is_final)
 
 
 def _new_child(entry: Entry, calls: Sequence[TaskCall], member: Member) -> TaskCall:
