@@ -17,8 +17,7 @@ import msgspec
 
 from millpond.admin.queues import QueueListing
 from millpond.errors import Forbidden, InvalidConfig, MillpondError, UnknownTopic, UnsupportedFormat
-from millpond.gateways import QUEUE_SETTINGS, view_of
-from millpond.wire.feature_levels import FAIR_ORDER_LEVEL
+from millpond.gateways import FAIR_ORDER_LEVEL, QUEUE_SETTINGS, view_of
 from millpond_gateway.mqtt.queues.catalog import RETRY_SECONDS, Catalog
 from millpond_gateway.mqtt.queues.names import (
     DEFAULT_GROUP,
