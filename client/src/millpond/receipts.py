@@ -6,23 +6,30 @@ Long-running programs should use `Client.worker`, which is faster and renews its
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import Iterable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.backoff import Deadline
-from millpond._core.cluster_view import TopicView
 from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import checked_reason, delay_of
 from millpond._transport.connection.connection import Connection
-from millpond._transport.connection.retry import Retry
+from millpond._transport.connection.retry import Retry, leader_of
 from millpond._transport.worker import receiving
-from millpond._transport.worker.receiving import ATTEMPT_SECONDS, VERDICTS, LeasedMessage, QueuePartition
+from millpond._transport.worker.receiving import (
+    ATTEMPT_SECONDS,
+    VERDICTS,
+    LeasedMessage,
+    QueuePartition,
+    partitions_by_leader,
+)
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
+from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, UnknownTopic
 from millpond.wire.names import check_group_name
 from millpond.wire.records.record import Record, TopicPartition, mark_steering
 
@@ -174,25 +181,23 @@ class Receipts:
         found: list[LeasedMessage] = []
         may_have_more = False
         error: MillpondError | None = None
+        waiting = deque(places)
         try:
-            for place in places:
-                if self._connection.view.leader(*place.partition) is None:
-                    error = error or NotLeader(
-                        topic=place.partition.topic, partition=place.partition.partition
-                    )
-                    continue  # other partitions may have messages
+            while waiting and len(found) < messages_max:
+                place = waiting.popleft()
                 attempt = self._connection.deadline(min(ATTEMPT_SECONDS, self._connection.left_s(deadline)))
                 room = messages_max - len(found)
                 try:
-                    taken = await receiving.receive(self._connection, place, room, lease, attempt)
+                    leader_of(self._connection.view, place.partition)  # do not wait: others may have messages
+                    taken, place = await receiving.receive(self._connection, place, room, lease, attempt)
                     may_have_more |= taken is None
                     found += taken or []
                 except MillpondError as failed:
                     if isinstance(failed, InvalidRequest) and not found:
                         raise
                     error = error or failed
-                if len(found) >= messages_max:
-                    break
+                if place.others:
+                    waiting.appendleft(place.without_first(1))
         except BaseException:  # the caller will not get the messages, so release them for others at once
             if found:
                 back = [Outcome(str(each.receipt), "release") for each in found]
@@ -212,7 +217,8 @@ class Receipts:
         The order of the priorities is drawn at random by their weights, so urgent ones usually come first and
         none starves. Each priority also has its dead-letter topic, for the dead letters that were redriven.
         """
-        topics = self._connection.view.topics
+        view = self._connection.view
+        topics = view.topics
         if topic not in topics:
             raise UnknownTopic(topic=topic)
 
@@ -224,8 +230,8 @@ class Receipts:
         for name in sorted(tiers(topic, topics), key=weighted_random_key, reverse=True):
             # Redriven dead letters come first: they are older, and would never be reached behind a backlog.
             for letters in dead_letters_of([name], topics):
-                places += _shuffled_partitions(letters, topics[letters], group, redriven_only=True)
-            places += _shuffled_partitions(name, topics[name], group, redriven_only=False)
+                places += partitions_by_leader(view, letters, group, redriven_only=True)
+            places += partitions_by_leader(view, name, group, redriven_only=False)
         return places
 
     async def settle(
@@ -258,17 +264,13 @@ class Receipts:
                 raise InvalidRequest(reason=str(wrong)) from None
             parsed.append(receiving.Settlement(receipt, VERDICTS[each.outcome], delay, reason))
         deadline = self._connection.deadline(timeout)
-        results: dict[int, MillpondError | None] = {}
-        for numbers in _group_by_queue([each.receipt for each in parsed]):
-            receipts = [parsed[number].receipt for number in numbers]
-            try:
-                partition = self._partition_of_receipt(receipts[0])
-                group = [parsed[number] for number in numbers]
-                were_held = await receiving.settle(self._connection, partition, group, deadline)
-                results |= _lease_errors(numbers, partition, receipts, were_held)
-            except MillpondError as error:
-                results |= dict.fromkeys(numbers, error)
-        return [results[number] for number in range(len(parsed))]
+
+        async def settle_in(partition: TopicPartition, numbers: Sequence[int]) -> list[bool]:
+            return await receiving.settle(
+                self._connection, partition, [parsed[at] for at in numbers], deadline
+            )
+
+        return await self._in_each_partition([each.receipt for each in parsed], settle_in)
 
     async def extend(
         self, receipts: Iterable[str], lease: Duration, *, timeout: Duration | None = None
@@ -292,33 +294,39 @@ class Receipts:
             raise InvalidRequest(reason=f"lease must be greater than 0, not {lease}")
         parsed = list(map(Receipt.parse, receipts))
         deadline = self._connection.deadline(timeout)
+
+        async def extend_in(partition: TopicPartition, numbers: Sequence[int]) -> list[bool]:
+            held = [parsed[at] for at in numbers]
+            return await receiving.extend(self._connection, partition, held, lease, deadline)
+
+        return await self._in_each_partition(parsed, extend_in)
+
+    async def _in_each_partition(
+        self,
+        receipts: Sequence[Receipt],
+        call: Callable[[TopicPartition, Sequence[int]], Awaitable[list[bool]]],
+    ) -> list[MillpondError | None]:
+        """Make one call for each partition, concurrently, so that they share a write. `call` gets the indexes
+        of its receipts, and returns whether each was held. Return each receipt's error.
+        """
         results: dict[int, MillpondError | None] = {}
-        for numbers in _group_by_queue(parsed):
-            of_queue = [parsed[number] for number in numbers]
+
+        async def call_with(numbers: Sequence[int]) -> None:
+            its = [receipts[number] for number in numbers]
             try:
-                partition = self._partition_of_receipt(of_queue[0])
-                were_held = await receiving.extend(self._connection, partition, of_queue, lease, deadline)
-                results |= _lease_errors(numbers, partition, of_queue, were_held)
+                partition = self._partition_of_receipt(its[0])
+                results.update(_lease_errors(numbers, partition, its, await call(partition, numbers)))
             except MillpondError as error:
-                results |= dict.fromkeys(numbers, error)
-        return [results[number] for number in range(len(parsed))]
+                results.update(dict.fromkeys(numbers, error))
+
+        await asyncio.gather(*map(call_with, _group_by_queue(receipts)))
+        return [results[number] for number in range(len(receipts))]
 
     def _partition_of_receipt(self, receipt: Receipt) -> TopicPartition:
         for name, topic in self._connection.view.topics.items():
             if topic.topic_id == receipt.topic_id:
                 return TopicPartition(name, receipt.partition)
         raise UnknownTopic(topic=receipt.topic_id.hex())
-
-
-def _shuffled_partitions(
-    name: str, topic: TopicView, group: str, *, redriven_only: bool
-) -> list[QueuePartition]:
-    numbers = list(range(len(topic.partitions)))
-    random.shuffle(numbers)
-    return [
-        QueuePartition(group, topic.topic_id, TopicPartition(name, number), redriven_only)
-        for number in numbers
-    ]
 
 
 def _to_received_message(each: LeasedMessage) -> Received:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 
+from millpond._transport.connection.retry import Retry
+from millpond._transport.worker.receiving import partitions_by_leader, receive, wait_for_messages
 from millpond.errors import InvalidRequest, LeaseLost
 from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
@@ -37,3 +40,65 @@ async def test_any_client_settles_what_another_one_has_received(
         assert isinstance(late, LeaseLost)
         with pytest.raises(InvalidRequest, match="not a receipt"):
             await receipts.settle([Outcome(a[:-1])])
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """Counts the requests to leaders by method."""
+    counts, call = Counter(), Retry.call
+
+    def counting(retry, broker, service, method, request):
+        counts[method] += 1
+        return call(retry, broker, service, method, request)
+
+    monkeypatch.setattr(Retry, "call", counting)
+    return counts
+
+
+async def test_a_broker_gets_one_request_for_its_partitions_of_a_queue(client, millpond_topic, requests):
+    topic = millpond_topic
+    await client.admin.create_topic(topic, partitions=12)
+    assert await client.receipts.receive(topic, "g") == []
+    leaders = len({each.leader for each in client.connection.view.topics[topic].partitions})
+    async with client.producer() as producer:
+        requests.clear()
+        assert await client.receipts.receive(topic, "g") == []
+        assert requests == {"Receive": leaders}
+
+        waiting = asyncio.create_task(client.receipts.receive(topic, "g", wait=60.0))
+        for partition in range(12):  # each must end a wait, and be named in its receipt
+            await producer.send(topic, b"v", key=b"%d" % partition, partition=partition)
+            (message,) = await waiting
+            assert (message.partition, message.key) == (partition, b"%d" % partition)
+            assert await client.receipts.settle([Outcome(message.receipt)]) == [None]
+            waiting = asyncio.create_task(client.receipts.receive(topic, "g", wait=60.0))
+        await producer.send(topic, b"v", key=b"last", partition=7)
+        await waiting
+
+    requests.clear()
+    found = await client.admin.find_message(topic, "g", key=b"last")
+    assert (found.state, found.record.partition, requests) == ("leased", 7, {"FindEach": leaders})
+
+
+async def test_one_call_receives_from_all_partitions(client, millpond_topic):
+    await client.admin.create_topic(millpond_topic, partitions=12)
+    async with client.producer() as producer:
+        for partition in (0, 5, 6, 11):
+            await producer.send(millpond_topic, b"v", partition=partition)
+    messages = await client.receipts.receive(millpond_topic, "g", 10)
+    assert sorted(message.partition for message in messages) == [0, 5, 6, 11]
+    assert await client.receipts.settle(Outcome(message.receipt) for message in messages) == [None] * 4
+
+
+async def test_a_partition_that_fails_neither_counts_as_empty_nor_prolongs_a_wait(client, millpond_topic):
+    """Rule Q22. A partition that does not exist stands for one whose leadership has moved."""
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    connection = client.connection
+    await connection.topic(millpond_topic, connection.deadline(None))
+    (place,) = partitions_by_leader(connection.view, millpond_topic, "g", redriven_only=False)
+    place = place._replace(others=[0, 9, 0])
+    messages, last = await receive(connection, place, 1, 0.0, connection.deadline(None))
+    assert (messages, last.others) == ([], [9, 0])
+    deadline = connection.deadline(20.0)
+    await wait_for_messages(connection, [place], deadline)
+    assert connection.left_s(deadline) > 0

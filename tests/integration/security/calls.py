@@ -208,6 +208,12 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "QueueService/Settle": _queue(queues_pb2.SettleRequest),
     "QueueService/Extend": _queue(queues_pb2.ExtendRequest),
     "QueueService/AcknowledgeInTransaction": _queue(queues_pb2.AcknowledgeInTransactionRequest),
+    "QueueService/DescribeEach": lambda made: queues_pb2.DescribeEachRequest(
+        requests=[REQUESTS["QueueService/Describe"](made)]
+    ),
+    "QueueService/FindEach": lambda made: queues_pb2.FindEachRequest(
+        requests=[REQUESTS["QueueService/Find"](made)]
+    ),
     "RightsService/ChangeRules": lambda _: rights_pb2.ChangeRulesRequest(added=[_RULE]),
     "RightsService/ChangeMembers": lambda _: rights_pb2.ChangeMembersRequest(party="role:x", added=["x"]),
     "RightsService/ListRules": lambda _: rights_pb2.ListRulesRequest(),

@@ -36,7 +36,7 @@ _LIKELY: Final = (
         {"method AdminService/CompactTopic", "topic setting compaction_lag_ms_max"},
     ),
     (_plan("transactions", faults=("kill",)), {"method TransactionService/End"}),
-    (_plan("slots"), {"method QueueService/Cancel", "method QueueService/Find"}),
+    (_plan("slots"), {"method QueueService/Cancel", "method QueueService/FindEach"}),
     (
         _plan("tour", faults=("delay",)),
         {

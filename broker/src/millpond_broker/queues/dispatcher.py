@@ -38,7 +38,7 @@ from millpond_broker.queues.batches import expiry_of
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
 from millpond_broker.queues.filter_reader import FilterReader, FilterTurns
-from millpond_broker.queues.flush_timer import AT_ONCE_MS
+from millpond_broker.queues.flush_timer import AT_ONCE_MS, AwaitingCalls
 from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.step_writer import Ask, StepWriter
 from millpond_broker.queues.unpacked import UnpackedBatches
@@ -137,6 +137,7 @@ class Dispatcher:
         died: Died,
         filter_turns: FilterTurns,
         unpacked: UnpackedBatches,
+        awaiting_calls: AwaitingCalls,
     ) -> None:
         """Create the dispatcher; `run` loads its state.
 
@@ -157,6 +158,7 @@ class Dispatcher:
         self.table: LeaseTable | None = None
         """None until the state is loaded, and again once the dispatcher is ending."""
         self.counters: Final = counters
+        self.awaiting_calls: Final = awaiting_calls
         self._ask = ask
         self._unpacked = unpacked
         self._clock = clock

@@ -22,6 +22,7 @@ from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters
 from millpond_broker.queues.dispatcher import Died, Dispatcher, Handover
 from millpond_broker.queues.filter_reader import FilterTurns
+from millpond_broker.queues.flush_timer import AwaitingCalls
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.step_writer import Ask
 from millpond_broker.queues.unpacked import UnpackedBatches
@@ -88,6 +89,7 @@ class Dispatchers:
         self.counters: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
         """The counters by group, topic id and partition. They outlast their dispatchers."""
         self._filter_turns = FilterTurns()
+        self._awaiting_calls = AwaitingCalls(clock)
         self._running: dict[Key, Dispatcher] = {}
         self._handovers: WeakKeyDictionary[object, dict[str, Handover]] = WeakKeyDictionary()
         """What the dispatchers that have ended leave to the next ones, by leadership and group."""
@@ -147,6 +149,7 @@ class Dispatchers:
             died=self._died,
             filter_turns=self._filter_turns,
             unpacked=self.unpacked,
+            awaiting_calls=self._awaiting_calls,
             handover=self._handovers.get(leader, {}).get(group),
             has_letters=self._has_letters(topic_id),
             counters=self.counters.get((group, topic_id, number)) or QueueCounters(),

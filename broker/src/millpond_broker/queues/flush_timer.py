@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from millpond_broker.system import Clock
@@ -43,6 +45,31 @@ AT_ONCE_MS: Final = 0
 """No wait, for the steps of a transaction. A producer runs one transaction at a time, and each needs two
 steps.
 """
+CROWD_CALLS: Final = 4
+"""From this many concurrent calls that wait for steps, sharing writes saves more than a tick costs."""
+CROWD_SECONDS: Final = 0.1
+"""How long a crowd is remembered, since its calls end together at a tick, and then return one by one."""
+
+
+class AwaitingCalls:
+    """Counts a broker's unary calls that wait for a step. While they are few, their steps await no tick."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._count = 0
+        self._crowded_until = -math.inf
+
+    @contextmanager
+    def one_more(self) -> Iterator[int]:
+        """Count a call during the block, and yield the interval for its step."""
+        now = self._clock.monotonic()
+        self._count += 1
+        if self._count >= CROWD_CALLS:
+            self._crowded_until = now + CROWD_SECONDS
+        try:
+            yield AWAITED_MS if now < self._crowded_until else AT_ONCE_MS
+        finally:
+            self._count -= 1
 
 
 class FlushTimer:

@@ -17,7 +17,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer, Changed
 from millpond_broker.queues.dispatcher import Dispatcher
-from millpond_broker.queues.flush_timer import AWAITED_MS
+from millpond_broker.queues.flush_timer import AT_ONCE_MS
 
 _numbers: Final = count(1)
 
@@ -51,15 +51,16 @@ class ReceiptCall:
             await self.wait_for_notification()
         return self._dispatcher.table
 
-    async def answers(self, count: int = 1, interval_ms: int = AWAITED_MS) -> list[Answer]:
+    async def answers(self, count: int = 1, *, is_urgent: bool = False) -> list[Answer]:
         """Wait until `count` changes that were made with `caller` are stored, and return their answers.
 
-        `interval_ms` says how soon the dispatcher is to store them (see `FlushTimer.hurry`).
+        `is_urgent`: store them immediately, even if other calls could share the write.
         """
-        self._dispatcher.hurry(interval_ms)
-        self._dispatcher.wake()
-        while len(self._answers) < count:
-            await self.wait_for_notification()
+        with self._dispatcher.awaiting_calls.one_more() as interval_ms:
+            self._dispatcher.hurry(AT_ONCE_MS if is_urgent else interval_ms)
+            self._dispatcher.wake()
+            while len(self._answers) < count:
+                await self.wait_for_notification()
         return self._answers
 
     async def wait_until_stored(self, table: LeaseTable) -> None:

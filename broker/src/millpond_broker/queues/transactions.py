@@ -20,7 +20,6 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.queues.dispatcher import Dispatcher
 from millpond_broker.queues.dispatchers import Dispatchers
-from millpond_broker.queues.flush_timer import AT_ONCE_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.system import Clock
 from millpond_broker.ticks import next_tick
@@ -47,7 +46,7 @@ class TransactionalMessages:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
         async with ReceiptCall(dispatcher) as call:
             joining.join(await call.wait_for_table(), call.caller, transaction, held)
-            (answer,) = await call.answers(1, AT_ONCE_MS)
+            (answer,) = await call.answers(1, is_urgent=True)
             assert isinstance(answer, Settled), "it names what was lost"
             return answer.lost
 
@@ -63,7 +62,7 @@ class TransactionalMessages:
                 is_committed=marker.is_committed,
             )
             if answers:
-                await call.answers(answers, AT_ONCE_MS)
+                await call.answers(answers, is_urgent=True)
 
     async def run(self) -> None:
         """Release the messages of aborted transactions, until cancelled."""

@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import grpc
 
 from millpond._streams.message_writer import Messages
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 from millpond.wire.fair import checked_fair
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.ranges import Range
@@ -91,6 +93,8 @@ _STATE_NUMBERS: Final = {state: number for number, state in _STATES.items()} | {
 }
 
 
+PARTITIONS_MAX: Final = 128
+"""The most partitions in one request."""
 RECEIVED_MAX: Final = 10_000
 """The most messages in one response."""
 WAIT_SECONDS_MAX: Final = 30.0
@@ -102,6 +106,9 @@ LEASE_SECONDS_MAX: Final = 7 * 24 * 3600.0
 
 PROCESS_CHARACTERS_MAX: Final = 100
 """The length to which the name of a worker's process is shortened, since overviews list all of them."""
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 class QueueService:
@@ -127,6 +134,8 @@ class QueueService:
             "AcknowledgeInTransaction": unary(
                 pb.AcknowledgeInTransactionRequest, self._acknowledge_in_transaction
             ),
+            "DescribeEach": unary(pb.DescribeEachRequest, self._describe_each),
+            "FindEach": unary(pb.FindEachRequest, self._find_each),
         }
 
     async def _work(self, context: Context) -> None:
@@ -174,6 +183,12 @@ class QueueService:
             unjudged=described.unjudged,
             reopenable=reopenable,
         )
+
+    async def _describe_each(self, request: pb.DescribeEachRequest) -> pb.DescribeEachResponse:
+        return pb.DescribeEachResponse(responses=await _serve_each(self._describe, request.requests))
+
+    async def _find_each(self, request: pb.FindEachRequest) -> pb.FindEachResponse:
+        return pb.FindEachResponse(responses=await _serve_each(self._find, request.requests))
 
     async def _list(self, request: pb.ListWorkRequest) -> pb.ListWorkResponse:
         state = _STATES.get(request.state)
@@ -255,9 +270,23 @@ class QueueService:
         )
         if seconds := read_wait_seconds():
             await asyncio.sleep(seconds)
-        leased, has_more = await self._broker.queues().receive(_queue_of(request), wanted)
+        receive = partial(self._broker.queues().receive, wanted=wanted)
+        numbers = [request.partition, *request.others]
+        _check_partition_count(len(numbers))
+        queues = [_queue_of(request)._replace(number=number) for number in numbers]
+        if request.others and not wanted.messages_max:
+            has_more = True  # after an error too: a partition may have moved, so the client must look again
+            with suppress(MillpondError):
+                _, has_more = await _serve_first(receive, queues)
+            return pb.ReceiveResponse(has_more=has_more)
+        leased, has_more = await receive(queues[0])
+        tried = 0
+        with suppress(MillpondError):  # the client asks that partition next, and so gets its error
+            while not leased and tried < len(request.others):
+                leased, has_more = await receive(queues[tried + 1])
+                tried += 1
         has_read(leased)
-        return pb.ReceiveResponse(leased=map(_encode_leased, leased), has_more=has_more)
+        return pb.ReceiveResponse(leased=map(_encode_leased, leased), has_more=has_more, tried=tried)
 
     async def _settle(self, request: pb.SettleRequest) -> pb.SettleResponse:
         settlements = [
@@ -284,6 +313,40 @@ class QueueService:
         transaction = Transaction(request.producer_id, request.producer_epoch)
         lost = await self._broker.queues().join(_queue_of(request), transaction, held)
         return pb.AcknowledgeInTransactionResponse(lost=_encode_ranges(lost))
+
+
+async def _serve_each(serve: Callable[[T], Coroutine[Any, Any, R]], requests: Sequence[T]) -> list[R]:
+    """Serve the requests for several partitions concurrently. Raises the first error."""
+    _check_partition_count(len(requests))
+    async with _serving() as tasks:
+        served = [tasks.create_task(serve(request)) for request in requests]
+    return [task.result() for task in served]
+
+
+async def _serve_first(serve: Callable[[T], Coroutine[Any, Any, R]], requests: Sequence[T]) -> R:
+    """Serve requests concurrently until one has ended, and return its result."""
+    async with _serving() as tasks:
+        served = [tasks.create_task(serve(request)) for request in requests]
+        await asyncio.wait(served, return_when=asyncio.FIRST_COMPLETED)
+        first = next(task for task in served if task.done())
+        for task in served:
+            task.cancel()
+    return first.result()
+
+
+@asynccontextmanager
+async def _serving() -> AsyncIterator[asyncio.TaskGroup]:
+    """A task group that raises its first error alone, as a client can get only one."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            yield tasks
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+def _check_partition_count(count: int) -> None:
+    if count > PARTITIONS_MAX:
+        raise InvalidRequest(reason=f"a request can name up to {PARTITIONS_MAX} partitions")
 
 
 def _queue_of(request: _OfQueue) -> Queue:

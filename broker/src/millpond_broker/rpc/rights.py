@@ -193,6 +193,12 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "QueueService/Settle": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
         "QueueService/Extend": MethodRights(_CONSUME_RIGHTS),
         "QueueService/AcknowledgeInTransaction": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/DescribeEach": _served(
+            MethodRights((_topic(_DESCRIBE, "requests.topic_id"), _group(_DESCRIBE, "requests.group")))
+        ),
+        "QueueService/FindEach": _served(
+            MethodRights((_topic(_VIEW, "requests.topic_id"), _group(_VIEW, "requests.group")))
+        ),
         "RightsService/ChangeRules": _served(_ADMINISTRATOR),
         "RightsService/ChangeMembers": _served(_ADMINISTRATOR),
         "RightsService/ListRules": _served(_SEES_ALL),

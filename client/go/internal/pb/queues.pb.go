@@ -2147,6 +2147,184 @@ func (x *FindWorkResponse) GetParked() bool {
 	return false
 }
 
+type DescribeEachRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Requests      []*DescribeWorkRequest `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeEachRequest) Reset() {
+	*x = DescribeEachRequest{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeEachRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeEachRequest) ProtoMessage() {}
+
+func (x *DescribeEachRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeEachRequest.ProtoReflect.Descriptor instead.
+func (*DescribeEachRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *DescribeEachRequest) GetRequests() []*DescribeWorkRequest {
+	if x != nil {
+		return x.Requests
+	}
+	return nil
+}
+
+type DescribeEachResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the order of the requests.
+	Responses     []*DescribeWorkResponse `protobuf:"bytes,1,rep,name=responses,proto3" json:"responses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeEachResponse) Reset() {
+	*x = DescribeEachResponse{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeEachResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeEachResponse) ProtoMessage() {}
+
+func (x *DescribeEachResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeEachResponse.ProtoReflect.Descriptor instead.
+func (*DescribeEachResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *DescribeEachResponse) GetResponses() []*DescribeWorkResponse {
+	if x != nil {
+		return x.Responses
+	}
+	return nil
+}
+
+type FindEachRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Requests      []*FindWorkRequest     `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindEachRequest) Reset() {
+	*x = FindEachRequest{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindEachRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindEachRequest) ProtoMessage() {}
+
+func (x *FindEachRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindEachRequest.ProtoReflect.Descriptor instead.
+func (*FindEachRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *FindEachRequest) GetRequests() []*FindWorkRequest {
+	if x != nil {
+		return x.Requests
+	}
+	return nil
+}
+
+type FindEachResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the order of the requests.
+	Responses     []*FindWorkResponse `protobuf:"bytes,1,rep,name=responses,proto3" json:"responses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindEachResponse) Reset() {
+	*x = FindEachResponse{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindEachResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindEachResponse) ProtoMessage() {}
+
+func (x *FindEachResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindEachResponse.ProtoReflect.Descriptor instead.
+func (*FindEachResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *FindEachResponse) GetResponses() []*FindWorkResponse {
+	if x != nil {
+		return x.Responses
+	}
+	return nil
+}
+
 // Safe to retry.
 type CancelWorkRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -2170,7 +2348,7 @@ type CancelWorkRequest struct {
 
 func (x *CancelWorkRequest) Reset() {
 	*x = CancelWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	mi := &file_millpond_v1_queues_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2182,7 +2360,7 @@ func (x *CancelWorkRequest) String() string {
 func (*CancelWorkRequest) ProtoMessage() {}
 
 func (x *CancelWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	mi := &file_millpond_v1_queues_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2195,7 +2373,7 @@ func (x *CancelWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelWorkRequest.ProtoReflect.Descriptor instead.
 func (*CancelWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{21}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CancelWorkRequest) GetGroup() string {
@@ -2272,7 +2450,7 @@ type CancelWorkResponse struct {
 
 func (x *CancelWorkResponse) Reset() {
 	*x = CancelWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	mi := &file_millpond_v1_queues_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2462,7 @@ func (x *CancelWorkResponse) String() string {
 func (*CancelWorkResponse) ProtoMessage() {}
 
 func (x *CancelWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	mi := &file_millpond_v1_queues_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2475,7 @@ func (x *CancelWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelWorkResponse.ProtoReflect.Descriptor instead.
 func (*CancelWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{22}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CancelWorkResponse) GetState() WorkState {
@@ -2354,7 +2532,7 @@ type ChangeWorkRequest struct {
 
 func (x *ChangeWorkRequest) Reset() {
 	*x = ChangeWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	mi := &file_millpond_v1_queues_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2366,7 +2544,7 @@ func (x *ChangeWorkRequest) String() string {
 func (*ChangeWorkRequest) ProtoMessage() {}
 
 func (x *ChangeWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	mi := &file_millpond_v1_queues_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2379,7 +2557,7 @@ func (x *ChangeWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeWorkRequest.ProtoReflect.Descriptor instead.
 func (*ChangeWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ChangeWorkRequest) GetGroup() string {
@@ -2451,7 +2629,7 @@ type ChangeWorkResponse struct {
 
 func (x *ChangeWorkResponse) Reset() {
 	*x = ChangeWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	mi := &file_millpond_v1_queues_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2463,7 +2641,7 @@ func (x *ChangeWorkResponse) String() string {
 func (*ChangeWorkResponse) ProtoMessage() {}
 
 func (x *ChangeWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	mi := &file_millpond_v1_queues_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2476,7 +2654,7 @@ func (x *ChangeWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeWorkResponse.ProtoReflect.Descriptor instead.
 func (*ChangeWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ChangeWorkResponse) GetSettled() uint64 {
@@ -2513,14 +2691,17 @@ type ReceiveRequest struct {
 	// How long to wait for the first message: up to 30 s, or 2 s for callers whose permissions are checked.
 	WaitMs uint64 `protobuf:"varint,6,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// In `<topic>.dlq`: only dead letters that were redriven (reopened).
-	RedrivenOnly  bool `protobuf:"varint,7,opt,name=redriven_only,json=redrivenOnly,proto3" json:"redriven_only,omitempty"`
+	RedrivenOnly bool `protobuf:"varint,7,opt,name=redriven_only,json=redrivenOnly,proto3" json:"redriven_only,omitempty"`
+	// Up to 127 further partitions of the topic. The leader tries them in turn, until one has messages or fails.
+	// With `messages_max` 0, it waits for all of them, and sets `has_more` if one fails.
+	Others        []uint32 `protobuf:"varint,8,rep,packed,name=others,proto3" json:"others,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReceiveRequest) Reset() {
 	*x = ReceiveRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[25]
+	mi := &file_millpond_v1_queues_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +2713,7 @@ func (x *ReceiveRequest) String() string {
 func (*ReceiveRequest) ProtoMessage() {}
 
 func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[25]
+	mi := &file_millpond_v1_queues_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +2726,7 @@ func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveRequest.ProtoReflect.Descriptor instead.
 func (*ReceiveRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{25}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReceiveRequest) GetGroup() string {
@@ -2597,19 +2778,29 @@ func (x *ReceiveRequest) GetRedrivenOnly() bool {
 	return false
 }
 
+func (x *ReceiveRequest) GetOthers() []uint32 {
+	if x != nil {
+		return x.Others
+	}
+	return nil
+}
+
 type ReceiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// `handle` is not set. The tickets and the deadline are durable.
 	Leased []*LeasedMessages `protobuf:"bytes,1,rep,name=leased,proto3" json:"leased,omitempty"`
 	// Whether more messages are available. With `messages_max` 0: whether any are.
-	HasMore       bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	HasMore bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	// How many of `others` have responded. The messages are from the last of these, or from `partition` if
+	// this is 0. The partitions before that one had none.
+	Tried         uint32 `protobuf:"varint,3,opt,name=tried,proto3" json:"tried,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReceiveResponse) Reset() {
 	*x = ReceiveResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[26]
+	mi := &file_millpond_v1_queues_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2621,7 +2812,7 @@ func (x *ReceiveResponse) String() string {
 func (*ReceiveResponse) ProtoMessage() {}
 
 func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[26]
+	mi := &file_millpond_v1_queues_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2634,7 +2825,7 @@ func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveResponse.ProtoReflect.Descriptor instead.
 func (*ReceiveResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{26}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReceiveResponse) GetLeased() []*LeasedMessages {
@@ -2649,6 +2840,13 @@ func (x *ReceiveResponse) GetHasMore() bool {
 		return x.HasMore
 	}
 	return false
+}
+
+func (x *ReceiveResponse) GetTried() uint32 {
+	if x != nil {
+		return x.Tried
+	}
+	return 0
 }
 
 type SettleRequest struct {
@@ -2666,7 +2864,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[27]
+	mi := &file_millpond_v1_queues_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2678,7 +2876,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[27]
+	mi := &file_millpond_v1_queues_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2691,7 +2889,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{27}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SettleRequest) GetGroup() string {
@@ -2739,7 +2937,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[28]
+	mi := &file_millpond_v1_queues_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2751,7 +2949,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[28]
+	mi := &file_millpond_v1_queues_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2764,7 +2962,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{28}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SettleResponse) GetSettled() []*Settled {
@@ -2788,7 +2986,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[29]
+	mi := &file_millpond_v1_queues_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2800,7 +2998,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[29]
+	mi := &file_millpond_v1_queues_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2813,7 +3011,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{29}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ExtendRequest) GetGroup() string {
@@ -2861,7 +3059,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[30]
+	mi := &file_millpond_v1_queues_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2873,7 +3071,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[30]
+	mi := &file_millpond_v1_queues_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2886,7 +3084,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{30}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExtendResponse) GetLost() []*OffsetRange {
@@ -2911,7 +3109,7 @@ type AcknowledgeInTransactionRequest struct {
 
 func (x *AcknowledgeInTransactionRequest) Reset() {
 	*x = AcknowledgeInTransactionRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[31]
+	mi := &file_millpond_v1_queues_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2923,7 +3121,7 @@ func (x *AcknowledgeInTransactionRequest) String() string {
 func (*AcknowledgeInTransactionRequest) ProtoMessage() {}
 
 func (x *AcknowledgeInTransactionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[31]
+	mi := &file_millpond_v1_queues_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2936,7 +3134,7 @@ func (x *AcknowledgeInTransactionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeInTransactionRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeInTransactionRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{31}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AcknowledgeInTransactionRequest) GetGroup() string {
@@ -2991,7 +3189,7 @@ type AcknowledgeInTransactionResponse struct {
 
 func (x *AcknowledgeInTransactionResponse) Reset() {
 	*x = AcknowledgeInTransactionResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[32]
+	mi := &file_millpond_v1_queues_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3003,7 +3201,7 @@ func (x *AcknowledgeInTransactionResponse) String() string {
 func (*AcknowledgeInTransactionResponse) ProtoMessage() {}
 
 func (x *AcknowledgeInTransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[32]
+	mi := &file_millpond_v1_queues_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3016,7 +3214,7 @@ func (x *AcknowledgeInTransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeInTransactionResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeInTransactionResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{32}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AcknowledgeInTransactionResponse) GetLost() []*OffsetRange {
@@ -3221,7 +3419,15 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\vhas_letters\x18\x05 \x01(\bR\n" +
 	"hasLetters\x12\x1c\n" +
 	"\tcancelled\x18\x06 \x01(\bR\tcancelled\x12\x16\n" +
-	"\x06parked\x18\a \x01(\bR\x06parked\"\xfa\x01\n" +
+	"\x06parked\x18\a \x01(\bR\x06parked\"S\n" +
+	"\x13DescribeEachRequest\x12<\n" +
+	"\brequests\x18\x01 \x03(\v2 .millpond.v1.DescribeWorkRequestR\brequests\"W\n" +
+	"\x14DescribeEachResponse\x12?\n" +
+	"\tresponses\x18\x01 \x03(\v2!.millpond.v1.DescribeWorkResponseR\tresponses\"K\n" +
+	"\x0fFindEachRequest\x128\n" +
+	"\brequests\x18\x01 \x03(\v2\x1c.millpond.v1.FindWorkRequestR\brequests\"O\n" +
+	"\x10FindEachResponse\x12;\n" +
+	"\tresponses\x18\x01 \x03(\v2\x1d.millpond.v1.FindWorkResponseR\tresponses\"\xfa\x01\n" +
 	"\x11CancelWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3255,7 +3461,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\breopened\x18\x02 \x01(\x04R\breopened\x12\x1d\n" +
 	"\aretried\x18\x03 \x01(\x04H\x00R\aretried\x88\x01\x01B\n" +
 	"\n" +
-	"\b_retried\"\xdb\x01\n" +
+	"\b_retried\"\xf3\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3263,10 +3469,12 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\fmessages_max\x18\x04 \x01(\rR\vmessagesMax\x12\x19\n" +
 	"\blease_ms\x18\x05 \x01(\x04R\aleaseMs\x12\x17\n" +
 	"\await_ms\x18\x06 \x01(\x04R\x06waitMs\x12#\n" +
-	"\rredriven_only\x18\a \x01(\bR\fredrivenOnly\"a\n" +
+	"\rredriven_only\x18\a \x01(\bR\fredrivenOnly\x12\x16\n" +
+	"\x06others\x18\b \x03(\rR\x06others\"w\n" +
 	"\x0fReceiveResponse\x123\n" +
 	"\x06leased\x18\x01 \x03(\v2\x1b.millpond.v1.LeasedMessagesR\x06leased\x12\x19\n" +
-	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"\xaf\x01\n" +
+	"\bhas_more\x18\x02 \x01(\bR\ahasMore\x12\x14\n" +
+	"\x05tried\x18\x03 \x01(\rR\x05tried\"\xaf\x01\n" +
 	"\rSettleRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3311,7 +3519,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x11WORK_STATE_LEASED\x10\x02\x12\x16\n" +
 	"\x12WORK_STATE_WAITING\x10\x03\x12\x13\n" +
 	"\x0fWORK_STATE_DEAD\x10\x04\x12\x16\n" +
-	"\x12WORK_STATE_SETTLED\x10\x052\x85\x06\n" +
+	"\x12WORK_STATE_SETTLED\x10\x052\xa3\a\n" +
 	"\fQueueService\x12?\n" +
 	"\x04Work\x12\x18.millpond.v1.WorkRequest\x1a\x19.millpond.v1.WorkResponse(\x010\x01\x12O\n" +
 	"\bDescribe\x12 .millpond.v1.DescribeWorkRequest\x1a!.millpond.v1.DescribeWorkResponse\x12C\n" +
@@ -3322,7 +3530,9 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\aReceive\x12\x1b.millpond.v1.ReceiveRequest\x1a\x1c.millpond.v1.ReceiveResponse\x12A\n" +
 	"\x06Settle\x12\x1a.millpond.v1.SettleRequest\x1a\x1b.millpond.v1.SettleResponse\x12A\n" +
 	"\x06Extend\x12\x1a.millpond.v1.ExtendRequest\x1a\x1b.millpond.v1.ExtendResponse\x12w\n" +
-	"\x18AcknowledgeInTransaction\x12,.millpond.v1.AcknowledgeInTransactionRequest\x1a-.millpond.v1.AcknowledgeInTransactionResponseb\x06proto3"
+	"\x18AcknowledgeInTransaction\x12,.millpond.v1.AcknowledgeInTransactionRequest\x1a-.millpond.v1.AcknowledgeInTransactionResponse\x12S\n" +
+	"\fDescribeEach\x12 .millpond.v1.DescribeEachRequest\x1a!.millpond.v1.DescribeEachResponse\x12G\n" +
+	"\bFindEach\x12\x1c.millpond.v1.FindEachRequest\x1a\x1d.millpond.v1.FindEachResponseb\x06proto3"
 
 var (
 	file_millpond_v1_queues_proto_rawDescOnce sync.Once
@@ -3337,7 +3547,7 @@ func file_millpond_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_millpond_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millpond_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_millpond_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_millpond_v1_queues_proto_goTypes = []any{
 	(Order)(0),                               // 0: millpond.v1.Order
 	(Verdict)(0),                             // 1: millpond.v1.Verdict
@@ -3363,22 +3573,26 @@ var file_millpond_v1_queues_proto_goTypes = []any{
 	(*ListedWork)(nil),                       // 21: millpond.v1.ListedWork
 	(*FindWorkRequest)(nil),                  // 22: millpond.v1.FindWorkRequest
 	(*FindWorkResponse)(nil),                 // 23: millpond.v1.FindWorkResponse
-	(*CancelWorkRequest)(nil),                // 24: millpond.v1.CancelWorkRequest
-	(*CancelWorkResponse)(nil),               // 25: millpond.v1.CancelWorkResponse
-	(*ChangeWorkRequest)(nil),                // 26: millpond.v1.ChangeWorkRequest
-	(*ChangeWorkResponse)(nil),               // 27: millpond.v1.ChangeWorkResponse
-	(*ReceiveRequest)(nil),                   // 28: millpond.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),                  // 29: millpond.v1.ReceiveResponse
-	(*SettleRequest)(nil),                    // 30: millpond.v1.SettleRequest
-	(*SettleResponse)(nil),                   // 31: millpond.v1.SettleResponse
-	(*ExtendRequest)(nil),                    // 32: millpond.v1.ExtendRequest
-	(*ExtendResponse)(nil),                   // 33: millpond.v1.ExtendResponse
-	(*AcknowledgeInTransactionRequest)(nil),  // 34: millpond.v1.AcknowledgeInTransactionRequest
-	(*AcknowledgeInTransactionResponse)(nil), // 35: millpond.v1.AcknowledgeInTransactionResponse
-	nil,                                      // 36: millpond.v1.WorkResponse.MissedEntry
-	nil,                                      // 37: millpond.v1.DescribeWorkResponse.ReasonsEntry
-	nil,                                      // 38: millpond.v1.CancelWorkResponse.SettledEntry
-	(*ErrorDetail)(nil),                      // 39: millpond.v1.ErrorDetail
+	(*DescribeEachRequest)(nil),              // 24: millpond.v1.DescribeEachRequest
+	(*DescribeEachResponse)(nil),             // 25: millpond.v1.DescribeEachResponse
+	(*FindEachRequest)(nil),                  // 26: millpond.v1.FindEachRequest
+	(*FindEachResponse)(nil),                 // 27: millpond.v1.FindEachResponse
+	(*CancelWorkRequest)(nil),                // 28: millpond.v1.CancelWorkRequest
+	(*CancelWorkResponse)(nil),               // 29: millpond.v1.CancelWorkResponse
+	(*ChangeWorkRequest)(nil),                // 30: millpond.v1.ChangeWorkRequest
+	(*ChangeWorkResponse)(nil),               // 31: millpond.v1.ChangeWorkResponse
+	(*ReceiveRequest)(nil),                   // 32: millpond.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),                  // 33: millpond.v1.ReceiveResponse
+	(*SettleRequest)(nil),                    // 34: millpond.v1.SettleRequest
+	(*SettleResponse)(nil),                   // 35: millpond.v1.SettleResponse
+	(*ExtendRequest)(nil),                    // 36: millpond.v1.ExtendRequest
+	(*ExtendResponse)(nil),                   // 37: millpond.v1.ExtendResponse
+	(*AcknowledgeInTransactionRequest)(nil),  // 38: millpond.v1.AcknowledgeInTransactionRequest
+	(*AcknowledgeInTransactionResponse)(nil), // 39: millpond.v1.AcknowledgeInTransactionResponse
+	nil,                                      // 40: millpond.v1.WorkResponse.MissedEntry
+	nil,                                      // 41: millpond.v1.DescribeWorkResponse.ReasonsEntry
+	nil,                                      // 42: millpond.v1.CancelWorkResponse.SettledEntry
+	(*ErrorDetail)(nil),                      // 43: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_queues_proto_depIdxs = []int32{
 	4,  // 0: millpond.v1.WorkRequest.worker:type_name -> millpond.v1.Worker
@@ -3392,59 +3606,67 @@ var file_millpond_v1_queues_proto_depIdxs = []int32{
 	12, // 8: millpond.v1.WorkResponse.leased:type_name -> millpond.v1.LeasedMessages
 	13, // 9: millpond.v1.WorkResponse.settled:type_name -> millpond.v1.Settled
 	15, // 10: millpond.v1.WorkResponse.ended:type_name -> millpond.v1.WorkEnded
-	36, // 11: millpond.v1.WorkResponse.missed:type_name -> millpond.v1.WorkResponse.MissedEntry
+	40, // 11: millpond.v1.WorkResponse.missed:type_name -> millpond.v1.WorkResponse.MissedEntry
 	11, // 12: millpond.v1.WorkResponse.cancelled:type_name -> millpond.v1.CancelledMessage
 	0,  // 13: millpond.v1.LeasedMessages.order:type_name -> millpond.v1.Order
 	14, // 14: millpond.v1.Settled.lost:type_name -> millpond.v1.OffsetRange
 	14, // 15: millpond.v1.Settled.unknown:type_name -> millpond.v1.OffsetRange
 	14, // 16: millpond.v1.Settled.dead:type_name -> millpond.v1.OffsetRange
 	14, // 17: millpond.v1.Settled.recalled:type_name -> millpond.v1.OffsetRange
-	39, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
+	43, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
 	14, // 19: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
 	18, // 20: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
-	37, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
+	41, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
 	0,  // 22: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
 	5,  // 23: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
 	2,  // 24: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
 	21, // 25: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
 	2,  // 26: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
 	21, // 27: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
-	2,  // 28: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
-	38, // 29: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
-	14, // 30: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
-	14, // 31: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	12, // 32: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
-	8,  // 33: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
-	13, // 34: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
-	7,  // 35: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 36: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
-	7,  // 37: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 38: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
-	3,  // 39: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
-	16, // 40: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
-	19, // 41: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
-	22, // 42: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
-	24, // 43: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
-	26, // 44: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
-	28, // 45: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
-	30, // 46: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
-	32, // 47: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
-	34, // 48: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
-	10, // 49: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
-	17, // 50: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
-	20, // 51: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
-	23, // 52: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
-	25, // 53: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
-	27, // 54: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
-	29, // 55: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
-	31, // 56: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
-	33, // 57: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
-	35, // 58: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
-	49, // [49:59] is the sub-list for method output_type
-	39, // [39:49] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	16, // 28: millpond.v1.DescribeEachRequest.requests:type_name -> millpond.v1.DescribeWorkRequest
+	17, // 29: millpond.v1.DescribeEachResponse.responses:type_name -> millpond.v1.DescribeWorkResponse
+	22, // 30: millpond.v1.FindEachRequest.requests:type_name -> millpond.v1.FindWorkRequest
+	23, // 31: millpond.v1.FindEachResponse.responses:type_name -> millpond.v1.FindWorkResponse
+	2,  // 32: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
+	42, // 33: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
+	14, // 34: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
+	14, // 35: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	12, // 36: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
+	8,  // 37: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
+	13, // 38: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
+	7,  // 39: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 40: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
+	7,  // 41: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 42: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
+	3,  // 43: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
+	16, // 44: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
+	19, // 45: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
+	22, // 46: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
+	28, // 47: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
+	30, // 48: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
+	32, // 49: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
+	34, // 50: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
+	36, // 51: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
+	38, // 52: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
+	24, // 53: millpond.v1.QueueService.DescribeEach:input_type -> millpond.v1.DescribeEachRequest
+	26, // 54: millpond.v1.QueueService.FindEach:input_type -> millpond.v1.FindEachRequest
+	10, // 55: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
+	17, // 56: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
+	20, // 57: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
+	23, // 58: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
+	29, // 59: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
+	31, // 60: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
+	33, // 61: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
+	35, // 62: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
+	37, // 63: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
+	39, // 64: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
+	25, // 65: millpond.v1.QueueService.DescribeEach:output_type -> millpond.v1.DescribeEachResponse
+	27, // 66: millpond.v1.QueueService.FindEach:output_type -> millpond.v1.FindEachResponse
+	55, // [55:67] is the sub-list for method output_type
+	43, // [43:55] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_queues_proto_init() }
@@ -3463,16 +3685,16 @@ func file_millpond_v1_queues_proto_init() {
 	file_millpond_v1_queues_proto_msgTypes[15].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[16].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[18].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[21].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[23].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[24].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[25].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[27].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_queues_proto_rawDesc), len(file_millpond_v1_queues_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   36,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

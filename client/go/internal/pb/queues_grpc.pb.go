@@ -34,6 +34,8 @@ const (
 	QueueService_Settle_FullMethodName                   = "/millpond.v1.QueueService/Settle"
 	QueueService_Extend_FullMethodName                   = "/millpond.v1.QueueService/Extend"
 	QueueService_AcknowledgeInTransaction_FullMethodName = "/millpond.v1.QueueService/AcknowledgeInTransaction"
+	QueueService_DescribeEach_FullMethodName             = "/millpond.v1.QueueService/DescribeEach"
+	QueueService_FindEach_FullMethodName                 = "/millpond.v1.QueueService/FindEach"
 )
 
 // QueueServiceClient is the client API for QueueService service.
@@ -61,6 +63,9 @@ type QueueServiceClient interface {
 	// Adds messages that the caller holds to a transaction. They are settled if it commits, and returned to the
 	// queue otherwise. They stay in the transaction even if the worker is lost. Safe to retry.
 	AcknowledgeInTransaction(ctx context.Context, in *AcknowledgeInTransactionRequest, opts ...grpc.CallOption) (*AcknowledgeInTransactionResponse, error)
+	// `Describe` and `Find` for up to 128 partitions that this broker leads. If one fails, the call fails.
+	DescribeEach(ctx context.Context, in *DescribeEachRequest, opts ...grpc.CallOption) (*DescribeEachResponse, error)
+	FindEach(ctx context.Context, in *FindEachRequest, opts ...grpc.CallOption) (*FindEachResponse, error)
 }
 
 type queueServiceClient struct {
@@ -174,6 +179,26 @@ func (c *queueServiceClient) AcknowledgeInTransaction(ctx context.Context, in *A
 	return out, nil
 }
 
+func (c *queueServiceClient) DescribeEach(ctx context.Context, in *DescribeEachRequest, opts ...grpc.CallOption) (*DescribeEachResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DescribeEachResponse)
+	err := c.cc.Invoke(ctx, QueueService_DescribeEach_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *queueServiceClient) FindEach(ctx context.Context, in *FindEachRequest, opts ...grpc.CallOption) (*FindEachResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FindEachResponse)
+	err := c.cc.Invoke(ctx, QueueService_FindEach_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // QueueServiceServer is the server API for QueueService service.
 // All implementations must embed UnimplementedQueueServiceServer
 // for forward compatibility.
@@ -199,6 +224,9 @@ type QueueServiceServer interface {
 	// Adds messages that the caller holds to a transaction. They are settled if it commits, and returned to the
 	// queue otherwise. They stay in the transaction even if the worker is lost. Safe to retry.
 	AcknowledgeInTransaction(context.Context, *AcknowledgeInTransactionRequest) (*AcknowledgeInTransactionResponse, error)
+	// `Describe` and `Find` for up to 128 partitions that this broker leads. If one fails, the call fails.
+	DescribeEach(context.Context, *DescribeEachRequest) (*DescribeEachResponse, error)
+	FindEach(context.Context, *FindEachRequest) (*FindEachResponse, error)
 	mustEmbedUnimplementedQueueServiceServer()
 }
 
@@ -238,6 +266,12 @@ func (UnimplementedQueueServiceServer) Extend(context.Context, *ExtendRequest) (
 }
 func (UnimplementedQueueServiceServer) AcknowledgeInTransaction(context.Context, *AcknowledgeInTransactionRequest) (*AcknowledgeInTransactionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AcknowledgeInTransaction not implemented")
+}
+func (UnimplementedQueueServiceServer) DescribeEach(context.Context, *DescribeEachRequest) (*DescribeEachResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeEach not implemented")
+}
+func (UnimplementedQueueServiceServer) FindEach(context.Context, *FindEachRequest) (*FindEachResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FindEach not implemented")
 }
 func (UnimplementedQueueServiceServer) mustEmbedUnimplementedQueueServiceServer() {}
 func (UnimplementedQueueServiceServer) testEmbeddedByValue()                      {}
@@ -429,6 +463,42 @@ func _QueueService_AcknowledgeInTransaction_Handler(srv interface{}, ctx context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _QueueService_DescribeEach_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeEachRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).DescribeEach(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_DescribeEach_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).DescribeEach(ctx, req.(*DescribeEachRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _QueueService_FindEach_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FindEachRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).FindEach(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_FindEach_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).FindEach(ctx, req.(*FindEachRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // QueueService_ServiceDesc is the grpc.ServiceDesc for QueueService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -471,6 +541,14 @@ var QueueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AcknowledgeInTransaction",
 			Handler:    _QueueService_AcknowledgeInTransaction_Handler,
+		},
+		{
+			MethodName: "DescribeEach",
+			Handler:    _QueueService_DescribeEach_Handler,
+		},
+		{
+			MethodName: "FindEach",
+			Handler:    _QueueService_FindEach_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

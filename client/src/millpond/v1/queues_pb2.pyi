@@ -415,6 +415,30 @@ class FindWorkResponse(_message.Message):
     parked: bool
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., message: _Optional[_Union[ListedWork, _Mapping]] = ..., batches: _Optional[bytes] = ..., begun: bool = ..., has_letters: bool = ..., cancelled: bool = ..., parked: bool = ...) -> None: ...
 
+class DescribeEachRequest(_message.Message):
+    __slots__ = ("requests",)
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    requests: _containers.RepeatedCompositeFieldContainer[DescribeWorkRequest]
+    def __init__(self, requests: _Optional[_Iterable[_Union[DescribeWorkRequest, _Mapping]]] = ...) -> None: ...
+
+class DescribeEachResponse(_message.Message):
+    __slots__ = ("responses",)
+    RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    responses: _containers.RepeatedCompositeFieldContainer[DescribeWorkResponse]
+    def __init__(self, responses: _Optional[_Iterable[_Union[DescribeWorkResponse, _Mapping]]] = ...) -> None: ...
+
+class FindEachRequest(_message.Message):
+    __slots__ = ("requests",)
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    requests: _containers.RepeatedCompositeFieldContainer[FindWorkRequest]
+    def __init__(self, requests: _Optional[_Iterable[_Union[FindWorkRequest, _Mapping]]] = ...) -> None: ...
+
+class FindEachResponse(_message.Message):
+    __slots__ = ("responses",)
+    RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    responses: _containers.RepeatedCompositeFieldContainer[FindWorkResponse]
+    def __init__(self, responses: _Optional[_Iterable[_Union[FindWorkResponse, _Mapping]]] = ...) -> None: ...
+
 class CancelWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "offset", "wait_ms", "offsets", "keys", "leader_epoch")
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -485,7 +509,7 @@ class ChangeWorkResponse(_message.Message):
     def __init__(self, settled: _Optional[int] = ..., reopened: _Optional[int] = ..., retried: _Optional[int] = ...) -> None: ...
 
 class ReceiveRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "messages_max", "lease_ms", "wait_ms", "redriven_only")
+    __slots__ = ("group", "topic_id", "partition", "messages_max", "lease_ms", "wait_ms", "redriven_only", "others")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -493,6 +517,7 @@ class ReceiveRequest(_message.Message):
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     REDRIVEN_ONLY_FIELD_NUMBER: _ClassVar[int]
+    OTHERS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
@@ -500,15 +525,18 @@ class ReceiveRequest(_message.Message):
     lease_ms: int
     wait_ms: int
     redriven_only: bool
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., messages_max: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., redriven_only: bool = ...) -> None: ...
+    others: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., messages_max: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., redriven_only: bool = ..., others: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReceiveResponse(_message.Message):
-    __slots__ = ("leased", "has_more")
+    __slots__ = ("leased", "has_more", "tried")
     LEASED_FIELD_NUMBER: _ClassVar[int]
     HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    TRIED_FIELD_NUMBER: _ClassVar[int]
     leased: _containers.RepeatedCompositeFieldContainer[LeasedMessages]
     has_more: bool
-    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., has_more: bool = ...) -> None: ...
+    tried: int
+    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., has_more: bool = ..., tried: _Optional[int] = ...) -> None: ...
 
 class SettleRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "settlements", "begin")

@@ -30,3 +30,5 @@ FAIR_ORDER_LEVEL: Final = 27
 """A queue can have both `order` and `fair` (rule Q19)."""
 ORDERED_JOBS_LEVEL: Final = 27
 """Job owners keep the jobs with one `order` value in a line (rule J21)."""
+QUEUE_BATCHES_LEVEL: Final = 27
+"""One request describes, searches or receives from all of a broker's partitions of a queue (rule Q22)."""

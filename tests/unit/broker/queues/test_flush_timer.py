@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 
-from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MS, NEEDED_MS, FlushTimer
+from millpond_broker.queues.flush_timer import (
+    AT_ONCE_MS,
+    AWAITED_MS,
+    BUSY_MS,
+    CROWD_CALLS,
+    CROWD_SECONDS,
+    NEEDED_MS,
+    AwaitingCalls,
+    FlushTimer,
+)
 from tests.sim.loop import SimLoop, simulated
 
 
@@ -61,3 +71,19 @@ def test_small_steps_in_a_row_are_further_apart_but_one_after_a_pause_or_in_a_hu
     assert (first, third - second) == (120, 480)
     assert due_at_ms(steps=3, pause_ms=130, is_small=True) == [120, 360, 600]
     assert due_at_ms((135, AWAITED_MS), steps=2, pause_ms=1, is_small=True) == [120, 140]
+
+
+def test_calls_wait_for_a_tick_only_in_a_crowd_and_soon_after_it():
+    async def main():
+        calls = AwaitingCalls(LoopClock())
+        with ExitStack() as crowd:
+            intervals = [crowd.enter_context(calls.one_more()) for _ in range(CROWD_CALLS)]
+        for pause in (CROWD_SECONDS / 2, CROWD_SECONDS):
+            await asyncio.sleep(pause)
+            with calls.one_more() as interval_ms:
+                intervals.append(interval_ms)
+        return intervals
+
+    with simulated(SimLoop()) as loop:
+        *few, last_of_crowd, soon_after, later = loop.run_for(main(), 10)
+    assert (set(few), last_of_crowd, soon_after, later) == ({AT_ONCE_MS}, AWAITED_MS, AWAITED_MS, AT_ONCE_MS)

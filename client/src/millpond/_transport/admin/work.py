@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.admin.found_records import Stored, epoch_of
@@ -24,6 +25,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     Outcome,
 )
+from millpond.wire.feature_levels import QUEUE_BATCHES_LEVEL
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.rate_topics import group_in
 from millpond.wire.records.record import TopicPartition
@@ -33,8 +35,13 @@ AT_ONCE: Final = 16
 """The limit on concurrent calls to one broker."""
 RANGES_MAX: Final = 5_000
 """The limit on ranges in one request. Brokers accept twice as many."""
+PARTITIONS_MAX: Final = 128
+"""The brokers' limit on the partitions in one request."""
 RETRIED_MAX: Final = 500
 """The brokers' limit on the messages that one request retries."""
+
+_BATCHES: Final = {"Describe": pb.DescribeEachRequest, "Find": pb.FindEachRequest}
+"""The methods that have a form for several partitions, with its request."""
 
 State = Literal["ready", "leased", "waiting", "dead"]
 _STATES: Final = {
@@ -317,7 +324,25 @@ async def ask_leaders(
     """Send each request to the leader of its partition, waiting for failovers until the deadline."""
     topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
     retry = Retry(connection, deadline, topics=topics)
-    return await retry.call_leaders(requests, partial(_ask_leader, retry, method))
+    can_batch = method in _BATCHES and connection.view.feature_level >= QUEUE_BATCHES_LEVEL
+    ask = _ask_leader_in_batches if can_batch and len(requests) > 1 else _ask_leader
+    return await retry.call_leaders(requests, partial(ask, retry, method))
+
+
+async def _ask_leader_in_batches(
+    retry: Retry, method: str, broker: int, requests: Mapping[TopicPartition, Any]
+) -> Answers[Any]:
+    """Send the requests to one broker in as few calls as it accepts."""
+    answers: dict[TopicPartition, Any] = {}
+    waiting = iter(requests)
+    while keys := list(islice(waiting, PARTITIONS_MAX)):
+        batch = _BATCHES[method](requests=[requests[key] for key in keys])
+        try:
+            response = await retry.call(broker, QUEUES, f"{method}Each", batch)
+        except MillpondError as error:
+            return answers, error
+        answers.update(zip(keys, response.responses, strict=True))
+    return answers, None
 
 
 async def _ask_leader(

@@ -7,19 +7,23 @@ These calls need no stream: a message is identified by its receipt (rule Q2). `r
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from millpond._core.backoff import Deadline
+from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_topics import revived
 from millpond._core.receipts import Receipt
+from millpond._transport.admin.work import PARTITIONS_MAX
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
+from millpond.wire.feature_levels import QUEUE_BATCHES_LEVEL
 from millpond.wire.records.batch import decode_batch, parse_batch
 from millpond.wire.records.header import parse_header
 from millpond.wire.records.record import NO_HEADERS, Record, TopicPartition
@@ -43,16 +47,49 @@ VERDICTS: Final = {
 
 
 class QueuePartition(NamedTuple):
-    """One partition of a queue. `redriven_only`: take only the dead letters that were redriven."""
+    """One partition of a queue. `redriven_only`: take only the dead letters that were redriven. `others`:
+    further partitions of the topic with the same leader, which a request to receive includes.
+    """
 
     group: str
     topic_id: bytes
     partition: TopicPartition
     redriven_only: bool = False
+    others: Sequence[int] = ()
 
-    def fields(self) -> dict[str, Any]:
-        """Return the fields that identify the partition in every request."""
-        return {"group": self.group, "topic_id": self.topic_id, "partition": self.partition.partition}
+    def request(self, **fields: int) -> pb.ReceiveRequest:
+        """Return a request to receive from these partitions."""
+        return pb.ReceiveRequest(
+            group=self.group,
+            topic_id=self.topic_id,
+            partition=self.partition.partition,
+            redriven_only=self.redriven_only,
+            others=self.others,
+            **fields,
+        )
+
+    def without_first(self, count: int) -> QueuePartition:
+        """Return the partitions after the first `count`. At least one must remain."""
+        number, *others = [self.partition.partition, *self.others][count:]
+        return self._replace(partition=self.partition._replace(partition=number), others=others)
+
+
+def partitions_by_leader(
+    view: ClusterView, topic: str, group: str, *, redriven_only: bool
+) -> list[QueuePartition]:
+    """Return a topic's partitions in random order, with those of one leader together."""
+    known = view.topics[topic]
+    size = PARTITIONS_MAX if view.feature_level >= QUEUE_BATCHES_LEVEL else 1
+    by_leader: dict[int | None, list[int]] = {}
+    for each in random.sample(known.partitions, len(known.partitions)):
+        by_leader.setdefault(each.leader, []).append(each.partition)
+    batches = [
+        numbers[at : at + size] for numbers in by_leader.values() for at in range(0, len(numbers), size)
+    ]
+    return [
+        QueuePartition(group, known.topic_id, TopicPartition(topic, first), redriven_only, others)
+        for first, *others in batches
+    ]
 
 
 class LeasedMessage(NamedTuple):
@@ -75,30 +112,27 @@ class Settlement(NamedTuple):
 
 async def receive(
     connection: Connection, place: QueuePartition, messages_max: int, lease: float, deadline: Deadline
-) -> list[LeasedMessage] | None:
-    """Lease up to `messages_max` messages of a partition for `lease` seconds; 0 uses the queue's setting.
+) -> tuple[list[LeasedMessage] | None, QueuePartition]:
+    """Lease up to `messages_max` messages of the first partition that has any, for `lease` seconds; 0 uses
+    the queue's setting. Also return the last partition that has responded, with the others still to ask.
 
-    Returns None if the leased offsets were expired or had no message, as in an aborted transaction. More may
-    follow.
+    The messages are None if the leased offsets were expired or had no message, as in an aborted transaction.
+    More may follow.
     """
     for size in LEASE_SIZES:
-        request = pb.ReceiveRequest(
-            **place.fields(),
-            messages_max=max(messages_max, size),
-            lease_ms=round(1000 * lease),
-            redriven_only=place.redriven_only,
-        )
+        request = place.request(messages_max=max(messages_max, size), lease_ms=round(1000 * lease))
         response = await _call_leader(connection, place.partition, "Receive", request, deadline)
+        place = place.without_first(response.tried)
         taken, unread = _read_leases(place, response)
         unread += [Settlement(surplus.receipt, pb.VERDICT_RELEASE) for surplus in taken[messages_max:]]
         if unread:
             with suppress(MillpondError):  # if this fails, the offsets are leased again
                 await settle(connection, place.partition, unread, deadline)
         if taken or not unread:
-            return taken[:messages_max]
+            return taken[:messages_max], place
         if all(each.verdict != pb.VERDICT_EXPIRE for each in unread):
             break
-    return None
+    return None, place
 
 
 def _read_leases(
@@ -174,7 +208,7 @@ async def wait_for_messages(
     async def poll(place: QueuePartition) -> None:
         while (left_s := connection.left_s(deadline)) > 0:
             wait_ms = round(1000 * min(left_s, POLL_SECONDS))
-            request = pb.ReceiveRequest(**place.fields(), wait_ms=wait_ms, redriven_only=place.redriven_only)
+            request = place.request(wait_ms=wait_ms)
             answer = await _call_leader(
                 connection, place.partition, "Receive", request, deadline, wait_s=wait_ms / 1000
             )
