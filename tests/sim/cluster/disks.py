@@ -1,7 +1,7 @@
 """Faults of disks that only a whole cluster can bear, and what is promised about them.
 
 rot         a bit turns in every replica of a partition, each in other records. Nothing may be lost, and
-            a run is not over before all of it is repaired (rule 48)
+            a run is not over before all of it is repaired (rule 48); but see `mixed/giving_up.py`
 held-up     a disk that stays full stops no partition whose other replicas are enough (rule 40). Judged
             where no other fault can delay the controller
 """
@@ -122,7 +122,7 @@ class Disks:
             position = self._random.randrange(stored.position, stored.end_position)
             host.disk.flip_bit(path, 8 * position + self._random.randrange(8))
             taken.append(offsets)
-            self._world.rotted.add(key)
+            self._world.rotted.setdefault(key, []).append(offsets)
             self._spots.setdefault(key, []).append(_Spot.at(host, path, max(0, position - AROUND_BYTES + 1)))
 
     def _is_rotten(self, key: Key) -> bool:

@@ -88,8 +88,8 @@ class World:
         """Between two rounds of the scrubbers of brokers that start from now on; None for the usual."""
         self.config_of: Callable[[int, int | None], Config] = config_of
         """The settings of a broker, by its id and that pause."""
-        self.rotted: set[tuple[bytes, int]] = set()
-        """The partitions, as (topic id, number), that rot has struck."""
+        self.rotted: dict[tuple[bytes, int], list[range]] = {}
+        """The offsets of the batches that rot has struck, by topic id and partition."""
         self.is_repaired: Callable[[], bool] = lambda: True
         """Whether all damage is gone that the brokers have to find by themselves."""
         self.lossy_replicas: set[tuple[int, tuple[bytes, int]]] = set()

@@ -27,6 +27,7 @@ from tests.sim.mixed import backlogs, features, judge, ledger, losses, reach
 from tests.sim.mixed.admins import TopicCreator
 from tests.sim.mixed.context import Phase, RunContext
 from tests.sim.mixed.cron import wrong_with_runs
+from tests.sim.mixed.giving_up import DiskOperator, stopped_by_rot
 from tests.sim.mixed.inspection import Inspector
 from tests.sim.mixed.model import Told
 from tests.sim.mixed.registers import wrong_with_keys
@@ -179,7 +180,16 @@ class Run:
     def _enter(self, phase: Phase) -> None:
         self._world.note(f"phase {phase.name}")
         self.context.phase = phase
-        self._until(HEAL_SECONDS, lambda: not self._lingering() and self._world.is_whole(), "it is not well")
+        try:
+            self._until(HEAL_SECONDS, self._is_well, "it is not well")
+        except Anomaly as found:
+            if found.name != "stuck" or not stopped_by_rot(self._world):
+                raise
+            DiskOperator(self.context)
+            self._until(HEAL_SECONDS, self._is_well, "it is not well after giving up")
+
+    def _is_well(self) -> bool:
+        return not self._lingering() and self._world.is_whole()
 
     def _lingering(self) -> list[str]:
         context = self.context

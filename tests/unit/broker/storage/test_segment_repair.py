@@ -12,6 +12,9 @@ import pytest
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.records.batch import Producer, decode_batch, encode_batch
 from millpond.wire.records.frame import FRAME_BYTES
+from millpond_broker.core.storage.compaction import batch_without_records
+from millpond_broker.core.storage.leader_epochs import LeaderEpochs
+from millpond_broker.core.storage.segment_repair import CompactionMarks, DamagedLog, Filling, Hole
 from millpond_broker.core.transactions.log import Transaction, marker
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import CompactionOptions, LogOptions
@@ -313,6 +316,25 @@ def test_a_source_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(
     disks[0].flip_bit(segment_path(2 if is_tombstone_in_hole else 0), 8 * (FRAME_BYTES + 30))
     with nullcontext() if is_tombstone_in_hole else pytest.raises(Unrepairable):  # or `a` would come back
         assert table(repaired(disks[0], logs[0], disks[1])) == {b"b": b"kept", b"c": b"too"}
+
+
+@pytest.mark.parametrize(
+    ("source", "first_offset", "filled_to"),
+    [
+        (CompactionMarks(42, 29), 36, 36),
+        (CompactionMarks(42, 29), 33, 33),  # its records from there on could bring a deleted key back
+        (CompactionMarks(42, 29), 29, None),
+        (CompactionMarks(50, 50), 36, None),  # it may have dropped a tombstone that this log has not applied
+    ],
+)
+def test_a_gap_of_a_source_that_is_compacted_otherwise_fills_a_hole(source, first_offset, filled_to) -> None:
+    epochs = LeaderEpochs()
+    epochs.begin(EPOCH, 0)
+    own = CompactionMarks(47, 47) if source.cleaned_to < 47 else CompactionMarks(20, 0)
+    log = DamagedLog(log_start=0, epochs=epochs, marks=own, may_have_gaps=True)
+    offered = [batch_without_records(first_offset, 40, EPOCH)]
+    filling = log.filling(Hole(0, 36, 2120), 29, offered, source)
+    assert filling == (filled_to and Filling([], filled_to))
 
 
 def test_an_aborted_batch_that_is_fetched_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:

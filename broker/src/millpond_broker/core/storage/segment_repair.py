@@ -119,7 +119,11 @@ class DamagedLog:
             return None
         is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, offered[0])
         if not (is_alike or self._can_compact_again(hole, marks)):
-            return None
+            # Take only the gap before the source's first batch, which has no record that could come back.
+            hole = hole._replace(next_offset=min(hole.next_offset, offered[0].header.base_offset))
+            if hole.next_offset <= max(offset, self.log_start) or self._lacks_deletions(hole, marks):
+                return None
+            is_alike = True
         batches: list[Batch] = []
         end = offset
         needed_from = max(offset, self.log_start)
