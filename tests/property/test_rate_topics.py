@@ -128,7 +128,7 @@ async def purge(client, queue):
 @row("")
 async def name_leftovers(client, queue):
     await enqueue(client, ["normal delayed"], delay=3600)
-    (line,) = [it async for it in leftovers.after_purge(client, *queue, (), is_whole=False)]
+    (line,) = [it async for it in leftovers.after_purge(client, *queue, (), {}, is_whole=False)]
     assert f"scheduled list {RATED}" in line
     assert f"trim {RATED}.high " in str([it async for it in leftovers.after_trim(client, queue[0], "end")])
 

@@ -106,3 +106,24 @@ def test_apply_asks_before_it_shortens_the_retention_of_a_prioritys_dead_letters
     file.write_text(f"topics:\n  {topic}:\n    dead_letters:\n      retention_ms: 1d\n")
     done = cli.run("apply", str(file), status=1)
     assert f"retention_ms of {topic}.high.dlq" in (done.stdout + done.stderr).decode()
+
+
+def test_counts_and_advice_keep_the_selectors(cli: Cli) -> None:
+    topic, acme = cli.topic(), "a c'me"
+    with millpond.sync.connect(cli.bootstrap) as client, client.producer() as producer:
+        client.admin.alter_queue(topic, "g", order="key", retries=[3600])
+        for key in (acme, "beta", "beta"):
+            producer.send(topic, b"dead", key=key.encode())
+        producer.send(topic, b"waits", key=b"beta")
+        with client.worker(topic, group="g", stop="end") as worker:
+            worker.run(lambda it: it.reject(it.key.decode()) if it.value == b"dead" else it.nack())
+        (own,) = cli.json("queue", "describe", topic, "--key", acme)
+        assert (own["dead"], own["reasons"], own["oldest_seconds"], own["order"]) == (1, {acme: 1}, 0, "key")
+        assert cli.json("queue", "describe", topic, "--key", "beta")[0]["oldest_seconds"] > 0
+        assert "ORDER" in cli.run("queue", "describe", topic).stdout.decode().splitlines()[0]
+        assert b"--state waiting" in cli.run("queue", "peek", topic, "--key", "beta").stderr
+        for selectors in (["--key", acme, "--dry-run"], ["--reason", "beta", "--since", "-1h"]):
+            (line,) = follow_advice(cli, "queue", "purge", topic, *selectors)
+            assert line.split()[2:4] == ["1" if acme in selectors else "2", "dead"]
+        left = client.admin.describe_queue(topic, "g")
+        assert (left.waiting, left.dead) == (1, 0)

@@ -10,7 +10,7 @@ from tests.support.cli import Cli
 
 FIELDS = [
     *"topic group ready leased waiting dead expired oldest_seconds".split(),
-    *"workers paused reasons members full depth unjudged blocked".split(),
+    *"workers paused reasons members full depth unjudged blocked order".split(),
 ]
 
 

@@ -344,3 +344,15 @@ def test_an_app_is_deleted_only_by_its_own_command(cli: Cli, shop, name):
     assert f"tasks.{name}.state" in cli.json("tasks", "delete", name, "--force")[0]["deleted"]
     assert f"tasks.{name}." not in cli.text("topic", "list")
     cli.refusal("tasks", "delete", name)
+
+
+def test_a_list_selects_by_field_and_shows_who_waits_for_an_order(cli: Cli, name) -> None:
+    with closing(App(name, bootstrap=cli.bootstrap, timeout=60)) as app:
+
+        @app.task(order="{shop}")
+        def sync(shop: str) -> None: ...
+
+        jobs = [sync.enqueue(shop) for shop in ("acme", "acme", "beta", "beta")]
+        words = ("tasks", "list", name, "--field", "shop=acme", "--waiting")
+        block_until(lambda: [it["id"] for it in cli.json(*words)] == [jobs[1].id])
+        assert "order" in cli.text(*words).splitlines()[1]

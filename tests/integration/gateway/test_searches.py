@@ -8,9 +8,10 @@ from contextlib import closing
 
 import pytest
 
-from millpond.tasks import App
+from millpond.tasks import App, current
 from millpond.tasks.backends.cluster import PAGE_MESSAGES
 from tests.integration.gateway.dead_letters import with_dead_letters
+from tests.integration.tasks.conftest import working
 from tests.support.gateway import rows, steps
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -231,3 +232,26 @@ async def test_jobs_like_a_failed_one_are_retried_and_others_cancelled_or_purged
 
         async with app.running():
             await asyncio.to_thread(operate)
+
+
+def test_a_bulk_retry_keeps_an_order_and_ends_a_retry_delay(gateway, cluster, name):
+    path, ran = f"/v1/apps/{name}", []
+    with closing(App(name, bootstrap=cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+
+        @app.task(order="all", retries=[3600])
+        def sync(number: int) -> None:
+            if number < 2 and current().attempt == 1:
+                raise OSError("503")
+            ran.append(number)
+
+        jobs = [sync.enqueue(number) for number in range(30)]
+        for job in reversed(jobs):
+            job.cancel()
+        assert count(gateway, f"{path}/bulk?action=retry&state=cancelled") == 30
+        with working(app):
+            block_until(lambda: jobs[0].info().waits_for == "retry")
+            gateway.ok("POST", f"{path}/jobs/{jobs[0].id}/retry")
+            block_until(lambda: jobs[1].info().waits_for == "retry")
+            assert count(gateway, f"{path}/bulk?action=retry&state=retrying") == 1
+            block_until(lambda: len(ran) == 30)
+    assert ran == list(range(30))

@@ -110,6 +110,8 @@ class Walk(Generic[T]):
         self._scan = scan
         self.cursor = decode_cursor(after, Cursor) if isinstance(after, str) else after
         self.scanned = 0
+        self.is_timed = True
+        """False makes this request go on to the end of the scan."""
         self._step: Scan[T] = Scan([], lambda _: None)
 
     @property
@@ -125,7 +127,7 @@ class Walk(Generic[T]):
             step = self._step = await self._scan(self.cursor, each)
             self.cursor, self.scanned = step.rest(len(step.items)), self.scanned + len(step.items)
             yield step
-            if self.cursor is None or loop.time() >= until:
+            if self.cursor is None or (self.is_timed and loop.time() >= until):
                 return
             each = min(8 * each, EACH_MAX)
 

@@ -262,7 +262,8 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
     """A task's name, parameters and options, as declared by workers.
 
     The fields correspond to the options of `App.task`. `every` and `keep` are in seconds. `unique` is a key
-    template, or `"*"` if all arguments are compared.
+    template, or `"*"` if all arguments are compared. `rate` is that of the whole task: a rate by key is part
+    of `limit`, which workers do not declare.
     """
 
     name: str

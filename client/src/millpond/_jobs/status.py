@@ -485,10 +485,11 @@ class View(NamedTuple):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the job is scheduled because it waits in a step, or for its batch."""
+        """Whether the job is scheduled because it waits in a step, for its batch or for its order."""
         if self.state != "scheduled":
             return False
-        return self.status.call.pause is not None or self.status.awaits_batch
+        status = self.status
+        return status.call.pause is not None or status.awaits_batch or bool(status.awaited_line)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -575,7 +576,8 @@ class JobInfo(AsDict):
     """A snapshot of a job's status.
 
     `waits_for`, `why`, `steps`, `unread_messages`, `unread_channels`, `children` and `unfinished_children`
-    take extra requests, so `Job.info` and `TaskAdmin.info` set them, but job lists do not.
+    take extra requests, so `Job.info` and `TaskAdmin.info` set them, but job lists do not. A list
+    sets `waits_for` only if it is `"order"`.
 
     If the queue cannot be read within five seconds, `why` says so and `waits_for` is `None`. The number of
     jobs ahead in `why` is an estimate: it counts jobs with a higher priority, and older jobs with the same
@@ -616,7 +618,7 @@ class JobInfo(AsDict):
     steps: tuple[StepInfo, ...] = field(default=(), compare=False)
     """The job's steps, including up to 20 step functions that are running."""
     is_waiting: bool = False
-    """Whether a scheduled job is waiting in a step or for its batch, rather than just delayed."""
+    """Whether a scheduled job is waiting in a step, for its batch or for its order, and not just delayed."""
     step: str | None = None
     """The name of the step in which the job is waiting, or of a step function that has been running for about
     a second or longer. If several are running, it is the one that started first.
@@ -633,6 +635,8 @@ class JobInfo(AsDict):
     """The first five unfinished child jobs. A batch's jobs are not children of its `then` job."""
     unfinished_children: int = field(default=0, compare=False)
     """The total number of unfinished child jobs."""
+    is_ordered: bool = False
+    """Whether the job has an `order` value."""
 
     @property
     def is_final(self) -> bool:
@@ -689,6 +693,8 @@ def info_of(view: View) -> JobInfo:
         finished_at=optional_time_of(finished_ms),
         worker=worker,
         batch=None if call.member is None else call.member.batch,
+        waits_for="order" if status.awaited_line else None,
+        is_ordered=bool(call.order),
         is_waiting=view.is_waiting,
         step=step,
         waited=first_wait(call, status.started_ms, attempts, is_repeat=status.is_repeat),

@@ -148,6 +148,8 @@ class QueueDescription(AsDict):
     are taken from about the first 10,000 waiting messages of each partition. Empty if the caller may not read
     the topic.
     """
+    order: Order = "none"
+    """The order in effect: the strictest that the queue's settings or one of its workers ask for."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -227,8 +229,8 @@ class QueueContents(QueueAdmin):
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
             priority: Count only messages of this priority. `None` counts all priorities.
-            keys: Restrict `ready`, `leased`, `waiting`, `dead` and `blocked` to messages with these keys. The
-                call then reads the backlog.
+            keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons` and `blocked` to
+                the present messages with these keys. The call then reads the backlog.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
@@ -249,12 +251,7 @@ class QueueContents(QueueAdmin):
         dead = dead_letters_of(counted, known)
         partitions = self._partitions_of((*counted, *dead))
         found = await calls.describe(self._connection, group, dict.fromkeys(partitions), deadline)
-        questions = [
-            OffsetQuestion(known[key.topic], key.partition, next_offset=answer.oldest_offset)
-            for key, answer in found.items()
-            if answer.HasField("oldest_offset")
-        ]
-        ages = await list_offsets(self._connection, questions, deadline)
+        oldest = {key: it.oldest_offset for key, it in found.items() if it.HasField("oldest_offset")}
         counts: Counter[str] = Counter()
         reasons: Counter[str] = Counter()
         for key, answer in found.items():
@@ -281,11 +278,18 @@ class QueueContents(QueueAdmin):
         if wanted.keys is not None:
             selected = await self._find_messages(topic, STATES, wanted)
             # A message that changes its state during the search is listed twice.
-            states = {(it.key, it.listed.offset): it.state for it in selected if it.key in found}
+            latest = {(it.key, it.listed.offset): it for it in selected if it.key in found}
             for state in STATES:
-                counts[state] = sum(each == state for each in states.values())
+                counts[state] = sum(it.state == state for it in latest.values())
+            reasons = Counter(it.listed.reason for it in latest.values() if it.listed.reason)
+            unsettled = sorted((place for place, it in latest.items() if it.state != "dead"), reverse=True)
+            oldest = dict(unsettled)  # a partition's lowest offset comes last
+        questions = [OffsetQuestion(known[it.topic], it.partition, next_offset=oldest[it]) for it in oldest]
+        ages = await list_offsets(self._connection, questions, deadline)
+        asked = {queue.settings.order, *(member.order for member in members)}
+        order = next((each for each in reversed([*_ORDERS.values()]) if each in asked), None)
         blocked: list[BlockedKey] = []
-        if queue.settings.order != "none" or any(member.order for member in members):
+        if order is not None:
             with suppress(Forbidden):  # counting needs no permission to read
                 for key in (key for key, answer in found.items() if answer.waiting):
                     blocked += await self._find_blocked_keys(key, wanted, has_letters=key.topic in dead)
@@ -306,6 +310,7 @@ class QueueContents(QueueAdmin):
             depth=queue.settings.depth,
             unjudged=sum(answer.unjudged for answer in found.values()),
             blocked=tuple(sorted(blocked, key=lambda each: each.timestamp)[:BLOCKED_MAX]),
+            order=order or "none",
         )
 
     async def _find_blocked_keys(

@@ -50,6 +50,8 @@ def _job_row(job: JobInfo) -> dict[str, object]:
 def _waiting_text(job: JobInfo) -> str | None:
     if not job.is_waiting:
         return None
+    if job.waits_for in ("order", "turn") and job.step is None:
+        return "for its order"
     return "for its batch" if job.step is None else f"in step '{job.step}'"
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from millpond.cli.hints import here
 from millpond.cli.output import counted, say
@@ -87,26 +88,46 @@ async def after_trim(
 
 
 async def after_purge(
-    client: Client, topic: str, group: str, states: tuple[str, ...], *, is_whole: bool
+    client: Client,
+    topic: str,
+    group: str,
+    states: tuple[Any, ...],
+    only: Mapping[str, Any],
+    *,
+    is_whole: bool,
 ) -> AsyncIterator[str]:
-    """Yield a line for each of these states that has messages, and for scheduled messages. `is_whole`: the
-    purge had no filter, so the user may expect an empty topic.
+    """Yield a line for each of these states that has messages, and for scheduled messages. Counts and
+    commands keep the purge's selectors, `only`. `is_whole`: it had no filter, so the user may expect an empty
+    topic.
     """
     from millpond._core.queue_topics import dead_letters  # noqa: PLC0415 - `--help` does not need it
 
     queue = await client.admin.describe_queue(topic, group)
     has_letters = bool(dead_letters(topic, client.connection.view.topics))
+    flags = _flags_of(group=group, **only)
+    is_selective = any(value is not None for value in only.values())
     for state in states:
         if state == "dead" and not has_letters:
             continue  # they were counted, but not kept
-        if count := getattr(queue, state):
-            command = f"millpond queue purge {topic} --group {shlex.quote(group)} --state {state}"
+        count = getattr(queue, state)
+        if count and is_selective:
+            count = await client.admin.purge(topic, group, state=state, dry_run=True, **only)
+        if count:
+            command = f"millpond queue purge {topic} {flags} --state {state}"
             yield f"not purged: {counted(count, f'{state} message')}; to discard: {command}{{b}}"
     async for scheduled in _scheduled(client, topic, suggests_cancel=is_whole):
         yield f"not purged: {scheduled}"
     if is_whole:
         command = f"millpond topic trim {topic} --before end"
         yield f"purged messages stay in the topic; to delete all its records for every group: {command}{{b}}"
+
+
+def _flags_of(keys: list[bytes] | None = None, **options: object) -> str:
+    words = []
+    for name, value in (*options.items(), *(("key", os.fsdecode(key)) for key in keys or ())):
+        if value is not None:
+            words += [f"--{name}", value.isoformat() if isinstance(value, datetime) else str(value)]
+    return shlex.join(words)
 
 
 async def _scheduled(client: Client, topic: str, *, suggests_cancel: bool) -> AsyncIterator[str]:

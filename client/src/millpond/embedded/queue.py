@@ -606,6 +606,9 @@ class Queue:
         """
         return self._run(self._with_messages, self._messages.find, group, checked_key(key))
 
+    def _retry_now(self, group: str, key: bytes) -> None:
+        self._run(self._with_messages, self._messages.retry_now, group, key)
+
     def cancel_message(self, group: str, *, key: bytes, wait: Duration = 2.0) -> Cancellation | None:
         """Cancel a message by key, for one group.
 

@@ -172,6 +172,14 @@ class SingleMessages:
                 return cancellation_of(state, is_cancelled=is_cancelled, never_ran=never_ran)
         return None
 
+    def retry_now(self, group: str, key: bytes) -> None:
+        """End the retry delay of the message with this key, if it has one."""
+        found = self.find(group, key)
+        offsets = [] if found is None else [found.record.offset]
+        while found is not None and offsets:  # again if its failure was not stored yet
+            retry = partial(administration.retry_now, offsets=offsets, now_ms=_now_ms())
+            _, offsets = self._work.change(group, self._place_of(found), retry)
+
     def redrive(self, group: str, key: bytes, dry_run: bool) -> int:
         """Redrive the message with this key if it is dead, and return how many that were."""
         deadline = time.monotonic() + ASK_SECONDS

@@ -908,8 +908,8 @@ class Admin:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
         priority: Count only messages of this priority. `None` counts all priorities.
-        keys: Restrict `ready`, `leased`, `waiting`, `dead` and `blocked` to messages with these keys. The
-            call then reads the backlog.
+        keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons` and `blocked` to
+            the present messages with these keys. The call then reads the backlog.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:

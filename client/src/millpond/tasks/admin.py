@@ -41,7 +41,7 @@ from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.backends.names import LANE, app_in, check_app_name, prefix_of
 from millpond.tasks.job import UNNOTED, is_replay, message_once, note_send, once, signal_once
 from millpond.tasks.options import ScheduleOptions, schedule_of
-from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
+from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each, retry_in_order
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.companions import Priority
 from millpond.wire.durations import Duration
@@ -169,6 +169,7 @@ class JobCalls:
         limit: int = 100,
         before: str | None = None,
         waiting: bool | None = None,
+        field: str | None = None,
     ) -> list[JobInfo]:
         """List jobs, newest first.
 
@@ -187,8 +188,9 @@ class JobCalls:
             queue: List only jobs in this queue.
             limit: Maximum number of jobs to return, up to 10,000.
             before: The ID of the last job on the previous page. `None` returns the first page.
-            waiting: `True` lists only scheduled jobs that are waiting in a step or for their batch, and
-                `False` only the other jobs. `None` lists both.
+            waiting: `True` lists only scheduled jobs that are waiting in a step or for their batch or
+                order, and `False` only the other jobs. `None` lists both.
+            field: List only jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
 
         Raises:
             InvalidConfig: `state` or `limit` is invalid, or `waiting=True` is combined with a state other
@@ -196,7 +198,14 @@ class JobCalls:
             UnknownJob: The job given as `before` does not exist, or is no longer retained.
         """
         return await list_jobs(
-            self._jobs, _names_of(task), state, queue, limit=limit, before=before, waiting=waiting
+            self._jobs,
+            _names_of(task),
+            state,
+            queue,
+            limit=limit,
+            before=before,
+            waiting=waiting,
+            field=field,
         )
 
     async def counts(self, *, queue: str | None = None, task: str | None = None) -> dict[State, int]:
@@ -213,7 +222,7 @@ class JobCalls:
         return counts
 
     async def count_waiting(self, *, queue: str | None = None, task: str | None = None) -> int:
-        """Count the scheduled jobs that are waiting in a step or for their batch.
+        """Count the scheduled jobs that are waiting in a step or for their batch or order.
 
         This does not read the queues, so it misses jobs that were suspended by a worker running an earlier
         version of millpond.
@@ -264,7 +273,8 @@ class JobCalls:
         """Run a failed, cancelled or expired job again, with the same ID and a fresh set of retries.
 
         Steps keep their stored outcomes. Child jobs without a result run again, unless the job has already
-        handled their failure and continued. Without `from_step`, an unfinished job is left unchanged.
+        handled their failure and continued. Without `from_step`, a job that is `"retrying"` skips the rest of
+        its delay, and any other unfinished job is left unchanged.
 
         Args:
             id: The job's ID.
@@ -280,6 +290,17 @@ class JobCalls:
             UnknownJob: The job does not exist, or is no longer retained.
         """
         return (await self._jobs.retry(id, step=from_step)).state
+
+    async def retry_many(self, ids: Sequence[str]) -> int:
+        """Retry jobs as `retry` does. Jobs with the same `order` value keep the order of their enqueues.
+
+        Args:
+            ids: The jobs' IDs, in any order.
+
+        Returns:
+            The number of jobs, except those that are unknown or that `retry` rejects.
+        """
+        return await retry_in_order(self._jobs, ids)
 
     async def signal(self, id: str, name: str, value: Any = None) -> bool:  # noqa: A002 - as above
         """Send a value to a job's `Current.wait` call with the same name.
@@ -359,6 +380,8 @@ class JobCalls:
     ) -> int:
         """Retry or cancel all jobs that match a filter.
 
+        Retried jobs with the same `order` value keep the order of their enqueues.
+
         Args:
             action: `"retry"` or `"cancel"`.
             wanted: The filter. Without a `state`, `"retry"` applies to failed jobs, and `"cancel"` to
@@ -388,7 +411,7 @@ class JobCalls:
             ]
             return sum(counts)
 
-        if "queued" not in states and "retrying" not in states:
+        if action == "retry" or ("queued" not in states and "retrying" not in states):
             return await change_all_in(*states)
         # Lists show prefetched jobs as running. They come after the queued jobs, since their worker would
         # otherwise replace them with those.
@@ -409,11 +432,8 @@ class JobCalls:
     ) -> int:
         """Apply an action to the chosen jobs in one state, and return how many it has changed."""
 
-        async def change(job: str) -> bool:
-            with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
-                if action == "retry":
-                    await self.retry(job)
-                    return True
+        async def cancel(job: str) -> bool:
+            with suppress(UnknownJob, InvalidRequest):  # it is forgotten
                 return await self.cancel(job) not in ("done", "failed", "expired")
             return False
 
@@ -427,7 +447,9 @@ class JobCalls:
             before = page[-1].id
         if dry_run:
             return len(ids)
-        return sum(await for_each(self._jobs.port, ids, change))
+        if action == "retry":
+            return await self.retry_many(ids)
+        return sum(await for_each(self._jobs.port, ids, cancel))
 
     async def purge_failed(self, *, queue: str | None = None) -> int:
         """Discard the dead letters of failed jobs.
@@ -671,8 +693,8 @@ class TaskAdmin(JobCalls):
             queue: Return only jobs in this queue.
             after: The cursor from the previous page's `rest`. `None` starts a new scan.
             each: Maximum jobs per partition in one page.
-            waiting: `True` returns only scheduled jobs that are waiting in a step or for their batch, and
-                `False` only the other jobs. `None` returns both.
+            waiting: `True` returns only scheduled jobs that are waiting in a step or for their batch or
+                order, and `False` only the other jobs. `None` returns both.
 
         Returns:
             The page. Its `items` contain `None` for each record that was read but is not a matching job.
@@ -700,7 +722,8 @@ class TaskAdmin(JobCalls):
     async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:
         """Retry, cancel or purge specific jobs.
 
-        Jobs in a state to which the action does not apply are skipped.
+        Jobs in a state to which the action does not apply are skipped. Retried jobs keep their `order` only
+        within one call, so collect those with `is_ordered` from all pages of a scan for `retry_many`.
 
         Args:
             jobs: Jobs from `scan` or `locate`.
@@ -720,16 +743,20 @@ class TaskAdmin(JobCalls):
         """As in `JobCalls`, but with scans, so that only one step of jobs is held at a time."""
         count = 0
         cursor = None
+        ordered = list[str]()  # a later step may have jobs that must run before these
         while True:
             step = await self.scan(state=state, queue=queue, after=cursor, each=CHANGE_EACH)
             jobs = [job for job in step.items if job is not None and chooses(job.info)]
             if dry_run:
                 count += len(jobs)
+            elif action == "retry":
+                ordered += [job.info.id for job in jobs if job.info.is_ordered]
+                count += await self.change([job for job in jobs if not job.info.is_ordered], action)
             else:
                 count += await self.change(jobs, action)
             cursor = step.rest(len(step.items))
             if cursor is None:
-                return count
+                return count + await self.retry_many(ordered)
 
     async def delete(self, *, force: bool = False) -> list[str]:
         """Permanently delete the app with all its topics, and so its jobs, results and schedules.

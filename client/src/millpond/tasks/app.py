@@ -557,6 +557,7 @@ class App:
         limit: int = 100,
         before: str | None = None,
         waiting: bool | None = None,
+        field: str | None = None,
     ) -> list[JobInfo]:
         """List jobs, newest first.
 
@@ -575,8 +576,9 @@ class App:
             queue: List only jobs in this queue.
             limit: Maximum number of jobs to return, up to 10,000.
             before: The ID of the last job on the previous page. `None` returns the first page.
-            waiting: `True` lists only scheduled jobs that are waiting in a step or for their batch, and
-                `False` only the other jobs. `None` lists both.
+            waiting: `True` lists only scheduled jobs that are waiting in a step or for their batch or
+                order, and `False` only the other jobs. `None` lists both.
+            field: List only jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
 
         Raises:
             InvalidConfig: `state` or `limit` is invalid, or `waiting=True` is combined with a state other
@@ -591,7 +593,9 @@ class App:
         else:
             names = ()
         return self.session.call(
-            lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before, waiting=waiting),
+            lambda jobs: list_jobs(
+                jobs, names, state, queue, limit=limit, before=before, waiting=waiting, field=field
+            ),
             repeats=True,
         )
 

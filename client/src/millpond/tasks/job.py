@@ -328,8 +328,8 @@ class Job(Generic[R]):
         """Run a failed, cancelled or expired job again, with the same ID and a fresh set of retries.
 
         Steps keep their stored outcomes. A child job that ended without a result runs again too, unless this
-        job caught that failure and continued. If the job is still waiting or running, a call without
-        `from_step` does nothing.
+        job caught that failure and continued. Without `from_step`, a job that is `"retrying"` skips the rest
+        of its delay, and any other unfinished job is left unchanged.
 
         Args:
             from_step: The name of a step. Its outcome and those of all later steps are discarded, so they run
@@ -348,8 +348,8 @@ class Job(Generic[R]):
         """Run a failed, cancelled or expired job again, with the same ID and a fresh set of retries.
 
         Steps keep their stored outcomes. A child job that ended without a result runs again too, unless this
-        job caught that failure and continued. If the job is still waiting or running, a call without
-        `from_step` does nothing.
+        job caught that failure and continued. Without `from_step`, a job that is `"retrying"` skips the rest
+        of its delay, and any other unfinished job is left unchanged.
 
         Args:
             from_step: The name of a step. Its outcome and those of all later steps are discarded, so they run

@@ -198,6 +198,9 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
     order = options.get("order")
     if order is not None:
         check_template("order", signature, order)
+    if order in ("key", "strict", "none"):
+        reason = f'{order!r} is for work queues; a task takes a template such as "{{customer}}", or no order'
+        raise InvalidConfig(key="order", reason=reason)
     cron, every, timezone = _schedule_of(signature, options)
     return TaskInfo(
         name=name,

@@ -13,7 +13,6 @@ import heapq
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
@@ -23,10 +22,12 @@ from millpond._jobs.call import TaskCall, queue_of
 from millpond._jobs.ids import STATE_PARTITIONS
 from millpond._jobs.selection import Position, Selection, is_listed
 from millpond._jobs.status import (
+    JOB,
     STATES,
     JobInfo,
     State,
     View,
+    status_in,
 )
 from millpond.tasks._rules.describing import described
 from millpond.tasks._rules.jobs import Jobs
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from millpond.client import Client
 
 T = TypeVar("T")
+R = TypeVar("R")
 Stored = Record[bytes | None, bytes | None]
 """A record with its key and value as raw bytes."""
 Action = Literal["retry", "cancel", "purge"]
@@ -103,14 +105,39 @@ class WaitingJob(ScannedJob):
     seen_ms: int = 0
 
 
-async def for_each(
-    port: Port, items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, bool]]
-) -> list[bool]:
+async def for_each(port: Port, items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, R]]) -> list[R]:
     """Do the work for all items, for a bounded number at a time."""
     results = []
     for start in range(0, len(items), AT_ONCE):
         results += await port.together([work(item) for item in items[start : start + AT_ONCE]])
     return results
+
+
+async def retry_in_order(jobs: Jobs, ids: Sequence[str]) -> int:
+    """Retry jobs, and count them. Those with one order value join their line one by one, the oldest first, so
+    a call that is interrupted and repeated keeps their order too (rule J21).
+    """
+    lines: dict[str, list[tuple[int, str, int, str]]] = {}
+    for start in range(0, len(ids), TOGETHER):
+        part = ids[start : start + TOGETHER]
+        for job, stored in zip(part, await jobs.port.get([JOB + job for job in part]), strict=True):
+            if (status := status_in(stored)) is None:
+                lines[job] = [(0, "", 0, job)]
+                continue
+            call = status.call
+            # Within a millisecond, generated ids sort by time, except those of a batch's members.
+            place = (job, 0) if call.member is None else (call.member.batch, call.member.index)
+            lines.setdefault(call.order or job, []).append((call.enqueued_ms, *place, job))
+
+    async def retry_line(line: list[tuple[int, str, int, str]]) -> int:
+        count = 0
+        for *_, job in sorted(line):
+            with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
+                await jobs.retry(job)
+                count += 1
+        return count
+
+    return sum(await for_each(jobs.port, list(lines.values()), retry_line))
 
 
 def _position_in(cursor: Cursor) -> Position:
@@ -312,25 +339,27 @@ class JobScans:
         # Failed jobs are changed through their dead letters, many in one call. After a redrive, the worker
         # that gets the message opens the job again.
         letters: dict[str, list[Stored]] = {}
-        others = []
+        retried = []
+        unfinished = []
         for job in jobs:
-            is_failed = job.info.state == "failed"
-            if action != "cancel" and is_failed and job.record is not None:
+            # Workers get redriven messages in any order.
+            uses_letter = action == "purge" or (action == "retry" and not job.info.is_ordered)
+            if uses_letter and job.info.state == "failed" and job.record is not None:
                 letters.setdefault(job.topic, []).append(job.record)
-            elif action == ("retry" if job.info.is_final else "cancel"):  # the one that its state allows
-                others.append(job)
-        count = 0
+            elif action == "retry" and (job.info.is_final or job.info.state == "retrying"):
+                retried.append(job.info.id)
+            elif action == "cancel" and not job.info.is_final:
+                unfinished.append(job)
+        count = await retry_in_order(self._jobs, retried)
         for topic, records in letters.items():
             count += await self._admin.change_messages(
                 topic, records, "purge" if action == "purge" else "redrive", spare_redriven=True
             )
-        for start in range(0, len(others), TOGETHER):
-            part = others[start : start + TOGETHER]
-            cancelled: set[str] = set()
-            if action == "cancel":
-                cancelled = await self._cancel_waiting(part)
+        for start in range(0, len(unfinished), TOGETHER):
+            part = unfinished[start : start + TOGETHER]
+            cancelled = await self._cancel_waiting(part)
             remaining = [job for job in part if job.info.id not in cancelled]
-            changed = await for_each(self._jobs.port, remaining, partial(self._change_one, action=action))
+            changed = await for_each(self._jobs.port, remaining, self._cancel_one)
             count += len(cancelled) + sum(changed)
         return count
 
@@ -366,12 +395,9 @@ class JobScans:
             withdrawn |= await withdraw_unheld(self._client, group, records)
         return withdrawn
 
-    async def _change_one(self, job: ScannedJob, action: Action) -> bool:
-        """Retry or cancel one job with calls of its own. Returns whether that has changed it."""
+    async def _cancel_one(self, job: ScannedJob) -> bool:
+        """Cancel one job with calls of its own. Returns whether that has changed it."""
         lane = job.topic.removeprefix(self._topic(""))
-        with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
-            if action == "cancel":
-                return (await self._jobs.cancel(job.info.id, lane)) not in ("done", "failed", "expired")
-            await self._jobs.retry(job.info.id, lane)
-            return True
+        with suppress(UnknownJob, InvalidRequest):  # it is forgotten
+            return (await self._jobs.cancel(job.info.id, lane)) not in ("done", "failed", "expired")
         return False

@@ -40,7 +40,7 @@ and have no such limit.
 CANCEL_MAX: Final = 1500
 """The most waiting jobs that a step cancels. It is higher, because one call cancels many of them."""
 APPLIES_TO: Final = {
-    "retry": ("failed", "cancelled", "expired"),
+    "retry": ("failed", "cancelled", "expired", "retrying"),
     "cancel": ("scheduled", "queued", "running", "retrying"),
     "purge": ("failed",),
 }
@@ -208,6 +208,8 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> AffectedFailures:
     """Retry, cancel or purge the jobs that match, or count them, in steps of about a second.
 
     Purging discards the dead letters of failed jobs. Such a job is no longer listed, but is found by its id.
+    Retrying a job that is `retrying` ends its delay. Once a retry finds a job with an `order`, it does all
+    the rest in that request, so that such jobs keep the order of their enqueues.
     """
     wanted: JobBulk = call.query
     if wanted.action is None:
@@ -218,6 +220,7 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> AffectedFailures:
         raise InvalidRequest(reason=f"to {wanted.action} jobs, 'state' must be {' or '.join(states)}")
     tasks = await tasks_of(gateway, call)
     count = 0
+    ordered = list[str]()
     tally = Tally()
     reach = Reach.of(wanted.counted)
 
@@ -226,6 +229,10 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> AffectedFailures:
         if job.info.state not in states or (wanted.action == "purge" and job.record is None):
             return False
         return _matches(wanted, job) and (wanted.dry_run or wanted.counted is None or reach.has(_place(job)))
+
+    def is_put_off(job: ScannedJob) -> bool:
+        """Whether a later step may have jobs that must be retried before this one."""
+        return wanted.action == "retry" and job.info.is_ordered and job.info.is_final
 
     with gateway.readers.count_reader():
         # Counting, and changing dead letters, cost little for each job. Other changes take smaller steps.
@@ -237,18 +244,23 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> AffectedFailures:
             known = [job for job in step if job is not None]
             jobs = list(compress(known, await verdicts(known, is_chosen)))
             if wanted.limit is not None:
-                del jobs[wanted.limit - count :]
-            if not is_quick and len(jobs) > most:
-                jobs = jobs[:most]
+                del jobs[wanted.limit - count - len(ordered) :]
+            at_once = [job for job in jobs if not is_put_off(job)]
+            if not is_quick and len(at_once) > most:
+                del at_once[most:]
+                del jobs[jobs.index(at_once[-1]) + 1 :]
                 walk.go_on_after(step.index(jobs[-1]) + 1)
             for job in jobs:
                 reach.add(_place(job))
                 if wanted.dry_run and wanted.failure is not None:
                     _add_failure(tally, job)
-            count += len(jobs) if wanted.dry_run else await tasks.change(jobs, wanted.action)
-            if count == wanted.limit:
+            count += len(jobs) if wanted.dry_run else await tasks.change(at_once, wanted.action)
+            ordered += [job.info.id for job in jobs if is_put_off(job) and not wanted.dry_run]
+            walk.is_timed = not ordered
+            if count + len(ordered) == wanted.limit:
                 walk.cursor = None
                 break
+        count += await tasks.retry_many(ordered)
     counted = encode_opaque(reach) if wanted.dry_run else None
     return AffectedFailures(
         count=count, scanned=walk.scanned, counted=counted, failures=tally.groups(), next=walk.next

@@ -36,7 +36,7 @@ MEMBERS_MAX: Final = 100
 
 Waiting = Annotated[
     bool | None,
-    msgspec.Meta(description="Only the jobs that wait in a step or for their batch, or only the others."),
+    msgspec.Meta(description="Only the jobs that wait in a step, for a batch or in order, or the others."),
 ]
 
 
@@ -57,7 +57,9 @@ class TaskParameter(msgspec.Struct, kw_only=True):
 
 
 class DeclaredTask(msgspec.Struct, kw_only=True):
-    """A task as its workers have declared it. `keep` and `every` are seconds."""
+    """A task as its workers have declared it. `keep` and `every` are seconds. `rate` is that of the whole
+    task: limits and rates by key are not declared.
+    """
 
     name: str
     queue: str
@@ -201,7 +203,8 @@ class Job(msgspec.Struct, kw_only=True):
     timeline: list[JobEvent]
     steps: Annotated[list[JobStep], msgspec.Meta(description="Empty in lists.")]
     is_waiting: Annotated[
-        bool, msgspec.Meta(description="Whether it is scheduled because it waits in a step or for its batch.")
+        bool,
+        msgspec.Meta(description="Whether it is scheduled and waits in a step, for a batch or in order."),
     ]
     step: Annotated[
         str | None, msgspec.Meta(description="The step in which it waits, or has run for a second.")
@@ -261,7 +264,8 @@ class JobCounts(msgspec.Struct, kw_only=True):
     counts: dict[str, int]
     complete: bool
     waiting: Annotated[
-        int, msgspec.Meta(description="How many of the scheduled jobs wait in a step or for their batch.")
+        int,
+        msgspec.Meta(description="How many of the scheduled jobs wait in a step, for a batch or in order."),
     ]
 
 
@@ -486,7 +490,7 @@ async def cancel_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
 
 
 async def retry_job(gateway: Gateway, call: HttpCall) -> ChangedJob:
-    """Run a job again that has failed, was cancelled or has expired."""
+    """Run a job again that has failed, was cancelled or has expired, or end its retry delay."""
     state = await (await tasks_of(gateway, call)).retry(call.path.job, from_step=call.query.from_step)
     return ChangedJob(id=call.path.job, state=state)
 

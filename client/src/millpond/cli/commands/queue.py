@@ -236,6 +236,10 @@ def describe(common: CommonOptions, topic: str, group: str | None, keys: list[by
     if not found:
         return
     columns = "GROUP READY LEASED WAITING DEAD EXPIRED OLDEST-SECONDS WORKERS PAUSED".split()
+    if keys:  # expired messages are not counted by key
+        columns.remove("EXPIRED")
+    if any(each.order != "none" for each in found):
+        columns.append("ORDER")
     print_table(
         columns, [[each.as_dict()[name.lower().replace("-", "_")] for name in columns] for each in found]
     )
@@ -419,7 +423,12 @@ def peek(common: CommonOptions, topic: str, *, group: str | None, **only: Any) -
     """
 
     async def work(client: Client, group: str) -> list[QueueMessage]:
-        return await client.admin.peek(topic, group, **only)
+        found = await client.admin.peek(topic, group, **only)
+        for state in () if found or common.as_objects else STATES:
+            other: dict[str, Any] = only | {"state": state, "limit": 1}
+            if state != only["state"] and await client.admin.peek(topic, group, **other):
+                say(f"millpond: some matching messages are {state}; to list them, use --state {state}")
+        return found
 
     messages = _with_queue(common, topic, group, work)
     if common.as_objects:
@@ -575,11 +584,14 @@ def purge(
     purged_states = STATES[:-1] if only["state"] is None else (only["state"],)
     # After a dry run, the counts of those states still include the messages that would be purged.
     states = tuple(state for state in STATES if not (dry_run and state in purged_states))
+    selectors = {name: only[name] for name in ("since", "reason", "keys")} | {"id": message_id}
 
     async def work(client: Client, group: str) -> None:
         count = await client.admin.purge(topic, group, id=message_id, dry_run=dry_run, **only)
         _print_count(common, topic, "purged", count, dry_run=dry_run)
-        await leftovers.report(leftovers.after_purge(client, topic, group, states, is_whole=is_whole))
+        await leftovers.report(
+            leftovers.after_purge(client, topic, group, states, selectors, is_whole=is_whole)
+        )
 
     _with_queue(common, topic, group, work)
 

@@ -173,10 +173,13 @@ def _seconds(_context: click.Context, _parameter: click.Parameter, text: str | N
 
 
 _job: Final = click.argument("job", nargs=-1, required=True, metavar="[APP] ID", callback=_app_and_id)
+_field: Final = click.option(
+    "--field", metavar="NAME=VALUE", help="Jobs with this argument, such as order.id=17."
+)
 _waiting: Final = click.option(
     "--waiting/--no-waiting",
     default=None,
-    help="Show only jobs waiting in a step or for their batch, or exclude them.",
+    help="Show only jobs waiting in a step or for their batch or order, or exclude them.",
 )
 
 
@@ -224,6 +227,7 @@ def status(common: CommonOptions, app: str | None) -> None:
 @click.option("--state", type=click.Choice(STATES), help="Only jobs in this state.")
 @click.option("--task", metavar="NAME", help="Filter by task name (full name or last component).")
 @click.option("--queue", metavar="QUEUE", help="Only jobs in this queue.")
+@_field
 @_waiting
 @click.option(
     "--limit",
@@ -373,7 +377,7 @@ def _job_or_filters(function: Callable[..., None]) -> Callable[..., None]:
     for option in (
         click.option("--dry-run", is_flag=True, help="Count matching jobs without changing anything."),
         click.option("--failure", metavar="ID", help="Jobs with this kind of failure; `show` prints its ID."),
-        click.option("--field", metavar="NAME=VALUE", help="Jobs with this argument, such as order.id=17."),
+        _field,
         click.option("--text", metavar="TEXT", help="Jobs whose ID, task, arguments or errors contain TEXT."),
         click.option("--queue", metavar="QUEUE", help="Jobs in this queue."),
         click.option("--task", metavar="NAME", help="Jobs for this task (full name or last component)."),
@@ -468,11 +472,13 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
 def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None:
     """Retry a failed, cancelled or expired job, or all jobs that match the filters.
 
-    Jobs keep their IDs. Filters match failed jobs unless you pass --state.
+    A job that is retrying skips the rest of its delay. Jobs keep their IDs, and jobs with an order run in the
+    order of their first enqueues. Filters match failed jobs unless you pass --state.
 
     Examples:
       millpond tasks retry shop order-17
       millpond tasks retry shop --task mail --text "connection refused"
+      millpond tasks retry shop --field customer=acme --state retrying
     """
     if _change(common, "retry", words, options) == "failed" and not common.as_objects:
         say("it was retried, and has failed again")

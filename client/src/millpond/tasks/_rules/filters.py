@@ -19,7 +19,10 @@ _DEFAULTS: Final[dict[str, tuple[State, ...]]] = {
     "cancel": ("scheduled", "retrying", "queued"),  # in the order that jobs move, so that none is missed
 }
 """For each action: the states of the jobs that it changes if the caller names none."""
-_OTHERS: Final[dict[str, tuple[State, ...]]] = {"retry": ("cancelled", "expired"), "cancel": ("running",)}
+_OTHERS: Final[dict[str, tuple[State, ...]]] = {
+    "retry": ("cancelled", "expired", "retrying"),
+    "cancel": ("running",),
+}
 """The further states that a caller may name."""
 
 

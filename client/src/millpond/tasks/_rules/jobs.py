@@ -439,8 +439,8 @@ class Jobs:
     # --- retrying and signalling ------------------------------------------------------------------------
 
     async def retry(self, job: str, lane: str | None = None, *, step: str | None = None) -> View:
-        """Run a failed, cancelled or expired job again. With a `step`, the outcomes of that step and of all
-        later ones are dropped first. Raises InvalidRequest.
+        """Run a failed, cancelled or expired job again, or end a job's retry delay. With a `step`, the
+        outcomes of that step and of all later ones are dropped first. Raises InvalidRequest.
         """
         view = await self.inspect(job, lane)
         job = view.status.call.id
@@ -453,8 +453,10 @@ class Jobs:
                     reason=f"job {job} is still being cancelled; wait for its end, or skip its clean-up with"
                     " cancel(force=True) (--force), and then retry it"
                 )
-            return view
-        if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
+            if view.state != "retrying":
+                return view
+            await self.port.retry_now(view.status.call.lane, view.status.call.message_key)
+        elif isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
             raise UnknownJob(id=job)
         return await self.inspect(job, view.status.call.lane)
 

@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from millpond._core.admin.matching import has_field
 from millpond._jobs.backend_types import Found, Place
 from millpond._jobs.call import TaskCall, queue_of
 from millpond._jobs.owner.commands import Counted, CountJobs, Listing, ListJobs
@@ -64,6 +65,7 @@ async def list_jobs(
     limit: int,
     before: str | None,
     waiting: bool | None = None,
+    field: str | None = None,
 ) -> list[JobInfo]:
     """Return the newest jobs that match. Raises InvalidConfig, and UnknownJob for `before`."""
     if state is not None and state not in STATES:
@@ -87,7 +89,7 @@ async def list_jobs(
         else:
             places = (*places, "dead")
 
-    newest = _Newest(limit, position)
+    newest = _Newest(limit, position, field or "")
     for lane in lanes:
         for place in places:
             async for messages in _pages(port, lane, place):
@@ -121,10 +123,13 @@ async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str 
 
 
 class _Newest:
-    """Collects the newest `limit` jobs, among those that are older than the position `before`."""
+    """Collects the newest `limit` jobs, among those with `field` that are older than `before`."""
 
-    def __init__(self, limit: int, before: Position | None) -> None:
+    def __init__(self, limit: int, before: Position | None, field: str) -> None:
         self.limit = limit
+        self.field = field
+        self.part_size = TOGETHER if field else min(limit, TOGETHER)
+        """How many jobs to read at first. Without a field, they usually fill the list."""
         self.before = before
         self.views: list[View] = []
 
@@ -141,6 +146,8 @@ class _Newest:
 
     def add(self, views: Iterable[View]) -> None:
         """Add jobs, and keep the newest. Of several views of one job, the last counts."""
+        if self.field:
+            views = [view for view in views if has_field(self.field, bytes(view.status.call.arguments))]
         unique = {view.status.call.id: view for view in (*self.views, *views)}
         self.views = sorted(unique.values(), key=_order_of, reverse=True)[: self.limit]
 
@@ -160,7 +167,7 @@ async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages
     """
     matching = [(call, found) for call, found in messages if wanted.has_task(call.task, call.queue)]
     left = sorted(matching, key=lambda message: _position_of(message).order, reverse=True)
-    part_size = min(newest.limit, TOGETHER)  # the first part usually fills the list
+    part_size = newest.part_size
     while left := [message for message in left if newest.has_room_for(_position_of(message))]:
         views = await views_of(port, left[:part_size])
         newest.add(view for view in views if view is not None and wanted.has_view(view))
@@ -172,7 +179,7 @@ async def _add_from_catalogs(port: Port, newest: _Newest, wanted: Selection) -> 
     """Add the wanted jobs of the catalogs, the newest first, until no further one can get into the list."""
     before = newest.before
     while True:
-        positions, has_more = await newest_in_catalogs(port, wanted, before, min(newest.limit, TOGETHER))
+        positions, has_more = await newest_in_catalogs(port, wanted, before, newest.part_size)
         candidates = [position for position in positions if newest.has_room_for(position)]
         newest.add(view for view in await views_in_catalogs(port, wanted, candidates) if view is not None)
         if not has_more or newest.is_full_down_to(positions[-1]):
@@ -258,7 +265,7 @@ async def count_jobs(
 
 
 async def count_waiting(port: Port, tasks: tuple[str, ...], queue: str | None) -> int:
-    """Count the jobs that wait in a step or for their batch, and have no message."""
+    """Count the jobs that wait in a step or for their batch or order, and have no message."""
     return (await _count_in_catalogs(port, Selection(("scheduled",), tasks, queue, waiting=True))).total()
 
 

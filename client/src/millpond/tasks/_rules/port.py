@@ -93,6 +93,9 @@ class Port(Protocol):
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
         """Cancel a message that is in its queue, and stop its handler."""
 
+    async def retry_now(self, lane: str, key: str) -> None:
+        """End the retry delay of the message with this key, if it has one."""
+
     async def purge(self, lane: str) -> int:
         """Discard the dead letters, and return how many there were."""
 

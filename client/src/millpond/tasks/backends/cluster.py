@@ -325,6 +325,11 @@ class ClusterPort(RealPort):
             return Withdrawal(is_cancelled=False, may_have_run=True)
         return Withdrawal(answer.state == "cancelled", answer.may_have_run)
 
+    async def retry_now(self, lane: str, key: str) -> None:
+        topic = self._topic(lane)
+        if message := await self._lane_admin.find_message(topic, topic, key=key.encode()):
+            await self._lane_admin.retry_now(topic, topic, id=message.id)
+
     async def purge(self, lane: str) -> int:
         with suppress(UnknownTopic, UnknownGroup):
             topic = self._topic(lane)

@@ -221,6 +221,10 @@ class DirectoryPort(RealPort):
         await self._in_thread(lambda: queue.redrive(GROUP, key=key.encode()))
         await self._in_thread(lambda: queue.cancel_message(GROUP, key=key.encode(), wait=0))
 
+    async def retry_now(self, lane: str, key: str) -> None:
+        queue = self._queue(lane)
+        await self._in_thread(lambda: queue._retry_now(GROUP, key.encode()))  # noqa: SLF001 - only for jobs
+
     async def purge(self, lane: str) -> int:
         queue = self._queue(lane)
         return await self._in_thread(lambda: int(queue.purge(GROUP, state="dead")))

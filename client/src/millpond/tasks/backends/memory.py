@@ -183,7 +183,7 @@ class MemoryPort:
                 break
             _, _, name = heappop(self._timers)
             message = self.messages.get(name)
-            if message is not None and message.place in ("scheduled", "waiting"):
+            if message is not None and message.place in ("scheduled", "waiting") and message.due_ms <= due_ms:
                 self.move(message, "ready")
 
     def next_timer_ms(self) -> int | None:
@@ -268,6 +268,11 @@ class MemoryPort:
         message = self.messages.get((lane, key))
         if message is not None and message.place == "dead":
             message.place = "settled"
+
+    async def retry_now(self, lane: str, key: str) -> None:
+        message = self.messages.get((lane, key))
+        if message is not None and message.place == "waiting" and message.failures:
+            self.move(message, "ready")
 
     async def purge(self, lane: str) -> int:
         dead = self._messages_in(lane, "dead")

@@ -66,7 +66,7 @@ CALLS_MAX: Final = 64
 
 _CALLS: Final = frozenset(
     "append repeat unschedule find withdraw purge lanes peek peek_after count".split()
-    + "get put ask wait owners".split()
+    + "retry_now get put ask wait owners".split()
 )
 """The methods of `DirectoryPort` that other processes can call."""
 _HAND_OVER: Final = "hand_over"

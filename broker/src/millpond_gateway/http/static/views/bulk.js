@@ -26,7 +26,8 @@ async function addUp(path, query, word, { signal, progress }) {
 
 // `path` is that of a queue or an app. `which` describes the filter, apart from its `failure`, and `noun` names one item.
 export function Bulk({ path, filter, action, noun, which, label, ...button }) {
-  const { verb, past, effect } = WORDS[action];
+  const { verb, past } = WORDS[action];
+  const effect = action === "retry" && filter.state === "retrying" ? "They will skip the rest of their retry delay." : WORDS[action].effect;
   const send = (query, word, context) => addUp(`${path}/bulk`, query, word, context);
   let agreed; // others may match by the time of the answer, and those were not agreed to
   const confirm = async (context) => {

@@ -84,6 +84,7 @@ function States({ app, state, waiting, filter }) {
 function outcomeOf(job) {
   if (job.state === "done") return html`<${Preview} value=${job.result} />`;
   if (job.state === "running" && job.progress) return progressOf(job.progress);
+  if (job.waits_for === "order") return "Waiting for its order";
   if (job.is_waiting) return job.step === null ? "Waiting for batch" : html`In step <bdi>${job.step}</bdi>`;
   const error = job.errors.at(-1);
   return error && html`<${Preview} value=${`${error.type}: ${error.message}`} />`;
@@ -115,7 +116,7 @@ export function Jobs({ app, tasks, queues }) {
     <${Filter} name="field" type="text" label="Argument" placeholder="Argument: order.id=7" />
     <${Choice} name="task" label="Task" options=${options("All tasks", tasks, task)} />
     <${Choice} name="queue" label="Queue" options=${options("All queues", queues, queue)} />
-    ${(ACTIONS[state] ?? []).map((action) => html`<${Bulk} key=${action} path=${path} filter=${{ ...chosen, text }} action=${action} noun="job"
+    ${(state === "retrying" ? ["retry", "cancel"] : ACTIONS[state] ?? []).map((action) => html`<${Bulk} key=${action} path=${path} filter=${{ ...chosen, text }} action=${action} noun="job"
       allowed=${allowed} label=${`${capitalized(action)} ${which.length ? "matching" : "all"}`} which=${[`All ${kind} jobs`, ...which].join(" ") + "."} />`)}`;
   return html`
     <${States} app=${app} state=${state} waiting=${waiting} filter=${{ task, queue }} />
