@@ -28,7 +28,7 @@ from millpond_broker.replication import (
     log_tasks,
     replica_manager,
 )
-from millpond_broker.serving import bulk_queue, fetch, produce_admission
+from millpond_broker.serving import bulk_queue, fetch, produce_admission, produce_backlog, receive_memory
 from millpond_broker.storage import journal, shared_sync
 
 SMALL_BOUNDS = (
@@ -163,6 +163,8 @@ def bulk_traffic(seed: int) -> Iterator[None]:
                 (fetch, "BULK_BYTES", bulk_bytes),
                 (bulk_queue, "SLICE_BYTES", random.choice((1, 10_000))),
                 (bulk_window, "WINDOW_BYTES_MIN", random.choice((1, 2000))),
+                (receive_memory, "BULK_BYTES", bulk_bytes),
+                (produce_backlog, "RECEIVING_SHARE", random.choice((1e-9, 0.5))),  # one loan, or plenty
             ):
                 stack.enter_context(patch.object(*each))
         yield

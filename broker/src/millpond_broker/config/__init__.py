@@ -255,7 +255,7 @@ class LimitsConfig:
     throttles producers to disk speed and prevents a single producer from exhausting `produce_bytes_max`."""
     produce_bytes_max: int = _integer_setting(1 << 10, 1 << 36, default=64 << 20)
     """The maximum number of unacknowledged bytes across all produce streams. This limits memory usage when a
-    disk stalls."""
+    disk stalls. Large requests that are not appended yet take up to half as much again."""
     fetch_stream_bytes_max: int = _integer_setting(1 << 10, 1 << 30, default=16 << 20)
     """The maximum number of in-flight bytes per fetch stream, even if the client allows more."""
     fetch_bytes_max: int = _integer_setting(1 << 10, 1 << 36, default=256 << 20)

@@ -61,8 +61,10 @@ from millpond_broker.rpc.sign_in import SignInService
 from millpond_broker.rpc.transactions import TransactionService
 from millpond_broker.rpc.tunnel import Locate, Tunnels
 
-WINDOW_BYTES: Final = 1 << 20
-"""The receive window of each stream: enough for the network of a data centre, and bounded."""
+WINDOW_BYTES: Final = 256 << 10
+"""The receive window of each stream: what a client can send while its stream is not read. gRPC widens it for
+a larger message that is being read.
+"""
 PING_INTERVAL_MS_MIN: Final = 5_000
 """The shortest interval between pings of a client. It is half of what clients use, which allows for
 delays."""

@@ -44,6 +44,7 @@ from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Cont
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import watched
 from millpond_broker.rpc.turnstile import Turnstile
+from millpond_broker.serving.receive_memory import Loan
 
 OFFER_AFTER_MESSAGES: Final = 16
 """A stream with fewer messages, in both directions together, is not worth another connection."""
@@ -85,6 +86,7 @@ class Stream(Generic[M]):
     - Without `direct`, the stream stays on gRPC.
     - With `greets`, the client learns at once that it may send pieces and probes.
     - Streams that one event may wake by the thousand share a `turnstile`, which spreads their writes.
+    - With a `loan`, bulk requests are read only while the broker has memory for them.
     """
 
     def __init__(
@@ -99,7 +101,9 @@ class Stream(Generic[M]):
         bytes_max: int = REQUEST_BYTES_MAX,
         greets: bool = False,
         turnstile: Turnstile | None = None,
+        loan: Loan | None = None,
     ) -> None:
+        self._loan = loan
         self._turnstile = turnstile
         self._context = context
         self._session = session
@@ -153,6 +157,7 @@ class Stream(Generic[M]):
                 # Discard requests until the client closes. Closing with unread ones would reset the
                 # connection, which could destroy responses that the client has not read yet.
                 self._socket.on_frame = lambda _frame: None
+                self._socket.on_part = lambda: None
                 self._socket.resume()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CLOSE_SECONDS_MAX):
@@ -203,27 +208,35 @@ class Stream(Generic[M]):
                 if self._pause_seconds:
                     await asyncio.sleep(self._pause_seconds)
                     self._pause_seconds = None
+                if self._loan is not None and not self._loan.may_read():
+                    self._pause()
+                    await self._loan.wait()
                 self._paused.clear()
                 if self._socket is not None and self._has_moved:
                     self._socket.resume()
                     await self._paused.wait()
                     continue
-                data: object = await self._context.read()
-                if data is grpc.aio.EOF:
-                    self._session.end_of_input()
+                if not self._take_message(await self._context.read()):
                     return
-                assert isinstance(data, bytes), "no deserializer is set"
-                if self._socket is not None and data == MOVED:
-                    self._move(self._socket)
-                    continue
-                request = self._request_in(data)
-                if request is not None:
-                    self._count_message(request)
-                    self._take_request(request)
         except Exception as error:  # the top level of a task: passed to the responses, which end the stream
             self._fail(error)
 
+    def _take_message(self, data: object) -> bool:
+        """Handle what gRPC has read, and return whether more can follow."""
+        if data is grpc.aio.EOF:
+            self._session.end_of_input()
+            return False
+        assert isinstance(data, bytes), "no deserializer is set"
+        if self._socket is not None and data == MOVED:
+            self._move(self._socket)
+        elif (request := self._request_in(data)) is not None:
+            self._count_message(request)
+            self._take_request(request)
+        return True
+
     def _take_request(self, request: bytes | memoryview) -> None:
+        if self._loan is not None:
+            self._loan.note_request(len(request))
         self._traffic.requests += 1
         self._traffic.bytes_in += len(request)
         self._pause_seconds = self._take(parse(self._request, request, self._bytes_max))
@@ -249,9 +262,15 @@ class Stream(Generic[M]):
         if data == RECEIVING:
             return None
         if data.startswith((PIECE, LAST_PIECE)):
-            self._tell_receiving()
+            self._note_part(self._pieces.joined_bytes + len(data))
             return self._pieces.join(data, self._loop.time(), self._writer.tell)
         return data
+
+    def _note_part(self, size_bytes: int) -> None:
+        """Note that a part of a request has arrived, and that the request has at least this size."""
+        self._tell_receiving()
+        if self._loan is not None:
+            self._loan.note_part(size_bytes)
 
     def _tell_receiving(self) -> None:
         """Tell the client that its request is still arriving, at most once in SIGN_SECONDS."""
@@ -305,7 +324,18 @@ class Stream(Generic[M]):
         socket.buffer.frame_bytes_max = MESSAGE_BYTES_MAX
         socket.on_frame = self._on_frame
         socket.on_closed = self._on_socket_closed
-        socket.on_part = self._tell_receiving
+        socket.on_part = partial(self._on_part, socket)
+        if self._loan is not None:
+            self._loan.on_idle = socket.buffer.shrink
+
+    def _on_part(self, socket: FrameSocket) -> None:
+        self._note_part(socket.buffer.needed_bytes)
+        if not self._has_memory():
+            socket.pause()
+            self._pause()
+
+    def _has_memory(self) -> bool:
+        return self._loan is None or self._loan.may_read()
 
     def _move(self, socket: FrameSocket) -> None:
         """The client has written MOVED: its further requests are on the socket, and the responses follow."""
@@ -328,7 +358,7 @@ class Stream(Generic[M]):
                 self._writer.tell(ALIVE)
                 return
             self._take_request(frame)
-            if self._pause_seconds or not self._session.has_room():
+            if self._pause_seconds or not self._session.has_room() or not self._has_memory():
                 self._socket.pause()
                 self._pause()
         except Exception as error:  # a callback of the event loop: as in `_read`

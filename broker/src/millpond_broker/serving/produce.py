@@ -36,6 +36,7 @@ from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.serving.key_writers import KeyWriters
 from millpond_broker.serving.produce_admission import OPEN, QUEUED, TURN_BATCHES, Admission, Batch, size_of
 from millpond_broker.serving.produce_backlog import Backlog
+from millpond_broker.serving.receive_memory import Loan
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
@@ -107,6 +108,8 @@ class ProduceSession:
         """Checks values against schemas, for topics that require it."""
         self.key_writers: KeyWriters | None = None
         self._admission: Final = Admission(backlog, self._wake_reader)
+        self.loan: Final = Loan(backlog.receive_memory)
+        """The memory for the request that is arriving, or waits for its turn."""
         # The acks of the last message, and its time of arrival.
         self._acks = Acks.ALL
         self._received_at = 0.0
@@ -423,6 +426,7 @@ class ProduceSession:
         self._closed = True
         self._results.clear()
         self._admission.close()
+        self.loan.close()
 
 
 def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -> None:

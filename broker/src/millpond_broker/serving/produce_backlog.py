@@ -12,12 +12,15 @@ from typing import Final
 
 from millpond_broker.core.replication.bulk_window import BulkWindow
 from millpond_broker.serving.bulk_queue import BulkQueue
+from millpond_broker.serving.receive_memory import ReceiveMemory
 from millpond_broker.system import Clock
 
 STALLED_SHARE: Final = 1 / 2
 """The share of `ProduceLimits.total_bytes_max` from which bulk requests for stalled partitions wait. The rest
 is left to the other partitions.
 """
+RECEIVING_SHARE: Final = 1 / 2
+"""The memory for bulk requests that are not appended yet, in addition, as a share of the same limit."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +44,7 @@ class Backlog:
         self._clock = clock
         self.window: Final = BulkWindow()
         self.bulk_queue: Final = BulkQueue(note_wait, self._seconds_closed_to_bulk)
+        self.receive_memory: Final = ReceiveMemory(RECEIVING_SHARE * limits.total_bytes_max)
         self.unanswered_bytes = 0
         # One future for each stream that waits for room, so no more than there are streams.
         self._waiting: set[asyncio.Future[None]] = set()

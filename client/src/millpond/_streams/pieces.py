@@ -39,8 +39,9 @@ class Pieces:
         """Whether the other end understands pieces, and has not said FAST."""
         self._fast_until = math.inf
         """Large messages go whole until this time. Infinity until the other end has said FAST."""
-        self._joined = bytearray()
-        """The pieces so far of the message that is arriving."""
+        self._joined: list[bytearray] = []
+        """The pieces so far of the message that is arriving. One growing buffer would fragment the heap."""
+        self.joined_bytes = 0
         self._sample_at = 0.0
         """When the current measurement of the link's speed began; `_sample_bytes` have arrived since."""
         self._sample_bytes = 0
@@ -73,9 +74,13 @@ class Pieces:
         `tell` sends a notice to the other end.
         """
         data = memoryview(piece)[len(PIECE) :]
-        if len(self._joined) + len(data) > self._bytes_max:
+        if self.joined_bytes + len(data) > self._bytes_max:
             raise InvalidRequest(reason=f"a message in pieces exceeds the limit of {self._bytes_max} bytes")
-        self._joined += data
+        self.joined_bytes += len(data)
+        if self._joined and len(self._joined[-1]) < PIECE_BYTES:  # tiny pieces must not lengthen the list
+            self._joined[-1] += data
+        else:
+            self._joined.append(bytearray(data))
         if self._reported_at is None:
             self._reported_at = now
         elif now >= self._reported_at + REPORT_SECONDS:
@@ -90,6 +95,6 @@ class Pieces:
                 tell(FAST)
         if piece.startswith(PIECE):
             return None
-        message = bytes(self._joined)
-        self._joined = bytearray()
+        message = b"".join(self._joined)
+        self._joined, self.joined_bytes = [], 0
         return message

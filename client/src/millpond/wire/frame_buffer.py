@@ -32,6 +32,12 @@ class FrameBuffer:
         self._size_bytes = BUFFER_BYTES_MIN
         # The bytes of the unfinished frame lie between these two positions.
         self._start = self._end = 0
+        self.needed_bytes = LENGTH_BYTES
+        """The room that the unfinished frame has asked for, if there is one."""
+
+    def shrink(self) -> None:
+        """Free the memory that the received bytes do not take. The buffer grows again with the next ones."""
+        self._move_to(self._end - self._start + BUFFER_BYTES_MIN)
 
     def room(self) -> memoryview:
         """Return the part of the buffer into which to read the next bytes. It is never empty."""
@@ -66,6 +72,7 @@ class FrameBuffer:
         else:
             self._start = start
             self._end = end
+            self.needed_bytes = needed
             self._make_room(needed, is_full=end == self._size_bytes)
         return frames
 
@@ -82,8 +89,11 @@ class FrameBuffer:
         if wanted == size and self._start == self._end:
             self._start = self._end = 0
         elif wanted != size or self._start + needed > size:
-            left = self._buffer[self._start : self._end]
-            self._size_bytes = max(needed, wanted)
-            self._buffer = memoryview(bytearray(self._size_bytes))
-            self._buffer[: len(left)] = left
-            self._start, self._end = 0, len(left)
+            self._move_to(max(needed, wanted))
+
+    def _move_to(self, size_bytes: int) -> None:
+        left = self._buffer[self._start : self._end]
+        self._size_bytes = size_bytes
+        self._buffer = memoryview(bytearray(size_bytes))
+        self._buffer[: len(left)] = left
+        self._start, self._end = 0, len(left)
