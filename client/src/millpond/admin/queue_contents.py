@@ -720,6 +720,10 @@ class QueueContents(QueueAdmin):
         """
         await self._require_queue(topic, wanted.group, wanted.deadline)
         names = await self._tiers_of(topic, wanted.group, wanted.deadline, wanted.access)
+        if "dead" in states:
+            await calls.wait_for_letters(
+                self._connection, wanted.group, self._partitions_of(names), wanted.deadline
+            )
         known = self._connection.view.topics
         found = []
         for state in states:

@@ -128,11 +128,13 @@ class ScanAdmin(QueueContents):
             await catch_up(self._connection, wanted.deadline)
         await self._require_queue(topic, group, wanted.deadline)
         names = await self._tiers_of(topic, group, wanted.deadline)
-        letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
         others = self._partitions_of(names)
 
         async def scan(part: str, cursor: Cursor | None) -> Scan[QueueMessage]:
             its = next(each for each in STATES if each == part)
+            if its == "dead" and cursor is None:
+                await calls.wait_for_letters(self._connection, group, others, wanted.deadline)
+            letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
             keys = letters if its == "dead" else [*others, *letters]  # redriven letters have any state
             backward = its == "dead" and not oldest_first
             if cursor is None:

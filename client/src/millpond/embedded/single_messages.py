@@ -44,7 +44,7 @@ from millpond_broker.core.queues.leases import Changed
 POLL_SECONDS: Final = 0.01
 """The pause between two checks of whether a handler has stopped, or a dead letter is produced."""
 DEAD_LETTER_SECONDS: Final = 10.0
-"""How long a change of dead letters waits for those that are about to be produced."""
+"""How long a listing or a change of dead letters waits for those that are about to be produced."""
 PAGE: Final = 1000
 """How many messages are listed at once."""
 
@@ -226,18 +226,22 @@ class SingleMessages:
         # A change would create the group, and retention would then keep messages for it.
         if not self._work.knows(group):
             raise UnknownGroup(group=group)
+        if "dead" in states:
+            self._wait_for_letters(group)
+        found: dict[int, OffsetSet] = {}
+        for place, message in islice(self._matching(group, states, wanted, {}), wanted.limit):
+            found.setdefault(place, OffsetSet()).add(message.record.offset, message.record.offset + 1)
+        return found
+
+    def _wait_for_letters(self, group: str) -> None:
+        """Wait for the letters of the messages that are dead now, which a listing would miss (rule Q9)."""
         until = time.monotonic() + DEAD_LETTER_SECONDS
-        # A message that is dead but has no letter yet would be missed, so wait for those letters.
-        for place in self._work.sources() if "dead" in states else ():
+        for place in self._work.sources():
             dying = self._work.read(group, place, _dying)
             while dying and time.monotonic() < until:
                 time.sleep(POLL_SECONDS)
                 # `change` starts the group if necessary, and a running group produces its dead letters.
                 dying &= self._work.change(group, place, _dying)
-        found: dict[int, OffsetSet] = {}
-        for place, message in islice(self._matching(group, states, wanted, {}), wanted.limit):
-            found.setdefault(place, OffsetSet()).add(message.record.offset, message.record.offset + 1)
-        return found
 
     def _place_of(self, found: MessageStatus) -> int:
         return next(at for at, each in self._work.sources().items() if each.log.partition == found.record[:2])
@@ -280,6 +284,8 @@ class SingleMessages:
         self, group: str, state: MessageState, wanted: Filter, after: Mapping[TopicPartition, int]
     ) -> list[MessageStatus]:
         """Return the first messages of each log in this state, which share the limit, sorted by time."""
+        if state == "dead" and not after:
+            self._wait_for_letters(group)
         found = islice(self._matching(group, [state], wanted, after), wanted.limit)
         return sorted((message for _, message in found), key=lambda each: each.record.timestamp)
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.admin.found_records import Stored, epoch_of
 from millpond._core.backoff import Deadline
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection.channel import may_have_arrived
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import Answers, Retry, leader_of
@@ -39,6 +40,8 @@ PARTITIONS_MAX: Final = 128
 """The brokers' limit on the partitions in one request."""
 RETRIED_MAX: Final = 500
 """The brokers' limit on the messages that one request retries."""
+LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
+"""The pauses, in seconds, between the checks of whether a rejected message has its dead letter."""
 
 _BATCHES: Final = {"Describe": pb.DescribeEachRequest, "Find": pb.FindEachRequest}
 """The methods that have a form for several partitions, with its request."""
@@ -96,6 +99,24 @@ async def describe(
         for key, end in ends.items()
     }
     return await ask_leaders(connection, "Describe", requests, deadline)
+
+
+async def wait_for_letters(
+    connection: Connection, group: str, keys: Iterable[TopicPartition], deadline: Deadline
+) -> None:
+    """Wait until the messages that are dead now in these partitions have their dead letters (rule Q9).
+
+    The wait is short, so that a letter that its topic rejects does not hide the others.
+    """
+    first = await describe(connection, group, dict.fromkeys(keys), deadline)
+    pending = [key for key, counts in first.items() if counts.dead_here]
+    for seconds in LETTER_PAUSES:
+        if not pending or connection.left_s(deadline) < 4 * seconds:
+            break
+        await asyncio.sleep(seconds)
+        latest = await describe(connection, group, dict.fromkeys(pending), deadline)
+        pending = [key for key, counts in latest.items() if counts.dead - counts.dead_here < first[key].dead]
+    await catch_up(connection, deadline)  # the first dead letter may have just created its topic
 
 
 async def list_page(

@@ -37,6 +37,8 @@ from millpond._jobs.owner.commands import (
     Page,
     ReadSteps,
     Refused,
+    Report,
+    Sighting,
     Suspend,
 )
 from millpond._jobs.ownership import trace_fields
@@ -428,10 +430,9 @@ class Attempts:
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
                 async with self._failing(status, ended):
-                    # This tells the owner of the dead letter, and so makes the job failed.
-                    view = await self._jobs.inspect(call.id, call.lane)
-                if view.status.is_final:
-                    await count_legacy_members(self._port, [view.status])
+                    status = await self._report_rejection(answer.status, lease)
+                if status.is_final:
+                    await count_legacy_members(self._port, [status])
             return
 
         if answer.unread and not self._drops_unread(call, answer.unread):
@@ -444,6 +445,16 @@ class Attempts:
         if last_error is not None and last_error.type == BATCH_INCOMPLETE:
             self._on_expired(status)
         lease.expire()
+
+    async def _report_rejection(self, status: Status, lease: Lease) -> Status:
+        """Tell the owner that a job's message is dead, which fails the job (rule J7). Returns its status."""
+        call = status.call
+        if not (status.is_cancel_requested or lease.is_cancelled):  # a cancelled message gets no dead letter
+            dead = Sighting("dead", lease.attempt, _reason_of(status))
+            answer = await ask(self._port, Report(call.id, status.stamp, dead, None))
+            if isinstance(answer, Described):
+                return answer.status
+        return (await self._jobs.inspect(call.id, call.lane)).status  # the job has changed meanwhile
 
 
 def _is_open_and_plain(status: Status) -> bool:

@@ -29,6 +29,7 @@ from millpond._tracing.current import current_trace
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
 from millpond._transport.admin.topics import create_companion
+from millpond._transport.admin.work import LETTER_PAUSES
 from millpond._transport.producer.delivery import Delivery
 from millpond._transport.producer.fast_path import FastSend
 from millpond.admin._lanes import LaneAdmin
@@ -74,10 +75,6 @@ PAGE_MESSAGES: Final = 500
 """How many messages of each partition a page of a queue has."""
 BEHIND_SECONDS: Final = 0.01
 """The pause before a command is repeated whose owner has not heard of a new topic."""
-LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
-"""The pauses, in seconds, between the searches for a rejected message whose dead letter is not
-written yet.
-"""
 QUEUE_CONDITIONS_SECONDS: Final = 5.0
 """How long finding out why a job waits may hold up the rest of its description."""
 
