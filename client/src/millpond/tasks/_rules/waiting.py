@@ -6,15 +6,17 @@ message, so the caller also asks the queue now and then.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
 from millpond._jobs.backend_types import Stored
 from millpond._jobs.status import JOB, Status, View, status_in
 from millpond.tasks._rules import deadlocks
+from millpond.tasks._rules.batches import AT_ONCE
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.owner_client import TOGETHER
-from millpond.tasks._rules.port import earlier_now_ms
+from millpond.tasks._rules.owner_client import TOGETHER, call_in
+from millpond.tasks._rules.port import Port, earlier_now_ms
 from millpond.wire.errors import MillpondError, UnknownJob
 
 POLL_SECONDS: Final = (1.0, 2.0, 4.0)
@@ -23,6 +25,8 @@ one repeats.
 """
 OUTAGE_MS: Final = 60_000
 """How long a caller that waits without a timeout keeps trying while the cluster does not answer."""
+LETTERS_PER_SEARCH: Final = 100
+"""Reading this many dead letters costs about as much as searching a queue for one job."""
 
 
 async def wait(
@@ -128,35 +132,79 @@ async def wait_for_all(
     """
     since_ms = jobs.port.now_ms() if since_ms is None else since_ms
     ended: dict[str, Status] = {}
+    letters = _DeadLetters(jobs.port, ids)
     for start in range(0, len(ids), TOGETHER):
         left = list(ids[start : start + TOGETHER])
         while left:
-            # Each round reads all that are left, and then waits for one: a job that may have ended without a
-            # result, or else the last, which probably ends last.
-            awaited = left[-1]
+            # Each round reads all that are left, and then waits for those that may have ended without a
+            # result, or else for the last, which probably ends last.
+            doubtful: dict[str, Status] = {}
             for job, stored in zip(left, await _get_or_nothing(jobs, left), strict=False):
                 status = status_in(stored)
                 if status is None or not status.is_final:
                     continue
                 is_past_keep = collects and status.is_forgotten(earlier_now_ms(jobs.port))
-                stays_ended = status.phase == "done" or is_past_keep  # any other may have been redriven
+                may_be_redriven = status.depends_on_message and not letters.has(status)
+                stays_ended = status.phase == "done" or is_past_keep or (collects and not may_be_redriven)
                 if stays_ended and not status.is_forgotten(since_ms - max(0, jobs.port.skew_ms())):
                     ended[job] = status
                 else:
-                    awaited = job
+                    doubtful[job] = status
             left = [job for job in left if job not in ended]
-            if not left:
-                break
+            if collects and await letters.search(doubtful.values()):
+                continue  # a status counts only if it was read after its letter
 
-            if awaited in ended:
-                awaited = left[-1]
-            status = (await wait(jobs, awaited, lane, until_ms, is_coming=is_coming, holder=holder)).status
-            ended[awaited] = status
-            is_collected = collects and status.is_final
-            if status.phase != "done" and not is_collected:
-                return [status]
-            left = [job for job in left if job != awaited]
+            awaited = list(doubtful) or left[-1:]
+            if not collects:
+                awaited = awaited[-1:]
+            for at in range(0, len(awaited), AT_ONCE):
+                part = awaited[at : at + AT_ONCE]
+                waits = [wait(jobs, job, lane, until_ms, is_coming=is_coming, holder=holder) for job in part]
+                for job, (status, _) in zip(part, await jobs.port.together(waits), strict=True):
+                    ended[job] = status
+                    is_collected = collects and status.is_final
+                    if status.phase != "done" and not is_collected:
+                        return [status]
+            left = [job for job in left if job not in ended]
     return [ended[job] for job in ids]
+
+
+class _DeadLetters:
+    """The dead letters that were seen of some jobs. Each shows that its job was not redriven."""
+
+    def __init__(self, port: Port, ids: Sequence[str]) -> None:
+        self._port = port
+        self._unseen = set(ids)
+        self._searched: set[str] = set()
+        self._keys: set[str] = set()
+
+    def has(self, status: Status) -> bool:
+        return status.call.message_key in self._keys
+
+    async def search(self, statuses: Collection[Status]) -> bool:
+        """Read the dead letters of the failed jobs among these, for as long as that is cheaper than searching
+        for each job. It looks for each job once. Returns whether it has found new letters.
+        """
+        known = len(self._keys)
+        calls = [it.call for it in statuses if it.phase == "failed" and it.call.id not in self._searched]
+        self._searched.update(call.id for call in calls)
+        for lane in sorted({call.lane for call in calls}):
+            with suppress(MillpondError):  # `wait` raises it if it lasts
+                await self._read(lane, {call.id for call in calls if call.lane == lane})
+        return len(self._keys) > known
+
+    async def _read(self, lane: str, wanted: set[str]) -> None:
+        cursor = None
+        passed = 5 * LETTERS_PER_SEARCH  # the cost of a page, which few jobs are not worth
+        while passed < LETTERS_PER_SEARCH * len(wanted):
+            found, _, cursor = await self._port.page(lane, "dead", cursor)
+            calls = [call for call in map(call_in, found) if call is not None and call.id in self._unseen]
+            self._keys.update(call.message_key for call in calls)
+            self._unseen.difference_update(call.id for call in calls)
+            wanted &= self._unseen
+            passed += len(found) - len(calls)
+            if cursor is None:
+                return
 
 
 async def _get_or_nothing(jobs: Jobs, ids: Sequence[str]) -> list[Stored]:
