@@ -158,6 +158,10 @@ class ScheduleAdmin:
         found = await scheduling.find(self._connection, topic, view.topic_id, id, deadline)
         return None if found is None else _scheduled_message(topic, found)
 
+    async def _cancel_scheduled(self, topic: str) -> int:
+        """Cancel all of a topic's scheduled messages, and return their number."""
+        return await scheduling.cancel_all(self._connection, topic)
+
 
 def _scheduled_message(topic: str, message: Any) -> ScheduledMessage:
     return ScheduledMessage(

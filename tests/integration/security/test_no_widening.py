@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import millpond
+from millpond._transport.producer import scheduling
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.receipts import Outcome
 from millpond.v1 import schedules_pb2
@@ -257,6 +258,18 @@ async def test_a_transaction_cancels_no_message_that_another_writer_schedules_be
         await his.schedule("orders", b"his", delay=3600, id="y")
         assert await his.cancel("orders", "y")
     assert [each.id for each in await cluster.admin.admin.list_scheduled("orders")] == ["x"]
+
+
+async def test_a_bulk_cancellation_spares_the_messages_of_another_writer(
+    cluster: Secured, writers: tuple[millpond.Client, millpond.Client]
+) -> None:
+    alice, bob = writers
+    ids = [str(number) for number in range(60)]
+    async with alice.producer() as hers, bob.producer() as his:
+        for name in ids:
+            await (hers if name == "7" else his).schedule("orders", b"v", delay=3600, id=name)
+    assert await scheduling.cancel_many(bob.connection, "orders", ids) == set(ids) - {"7"}
+    assert [each.id for each in await cluster.admin.admin.list_scheduled("orders")] == ["7"]
 
 
 async def test_an_id_is_taken_while_the_transaction_that_has_scheduled_it_is_open(

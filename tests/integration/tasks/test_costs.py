@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 import pytest
 
+from millpond._transport.connection.retry import Retry
+from millpond._transport.producer import scheduling
+from millpond.errors import BrokerNotReady
 from millpond.receipts import Outcome
 from millpond.tasks import Fail, JobFailed
+from millpond.tasks._rules.owner_client import call_in
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.backends.directory import DirectoryPort
+from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.schedules import PARTITIONS
 
 
 @pytest.fixture
@@ -106,6 +113,45 @@ def test_results_reads_each_cancelled_job_once(real, calls):
     calls.clear()
     assert all(isinstance(it, JobFailed) for it in batch.results(timeout=30))
     assert calls["keys"] == 100
+
+
+def test_a_delayed_batch_is_cancelled_in_bulk(real, calls):
+    @real.app.task
+    def bill(number: int) -> None: ...
+
+    other = bill.using(delay=3600).enqueue(0)
+    batch = bill.using(delay=3600).enqueue_many(numbers(100))
+    calls.clear()
+    batch.cancel()
+    assert (calls["unschedule"], calls["find"], batch.counts()["cancelled"]) == (0, 0, 100)
+    left = real.app.session.call(lambda jobs: jobs.port.peek("default", "scheduled", 200))
+    assert [call_in(found).id for found in left] == [other.id]
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+async def test_scheduled_messages_are_cancelled_in_bulk_even_if_responses_are_lost(
+    client, millpond_topic, monkeypatch, is_upgraded
+):
+    topic, admin = millpond_topic, client.admin
+    await admin.create_topic(topic)
+    async with client.producer() as producer:
+        names = [None, *map(str, range(149))]
+        await asyncio.gather(*(producer.schedule(topic, b"v", delay=3600, id=name) for name in names))
+    requests, usual = Counter(), Retry.call
+
+    async def losing(retry, broker, service, method, request):
+        response = await usual(retry, broker, service, method, request)
+        requests[method] += 1
+        if method == "Cancel" and not request.repeated:
+            raise BrokerNotReady(reason="the response was lost")
+        return response
+
+    monkeypatch.setattr(Retry, "call", losing)
+    if not is_upgraded:
+        monkeypatch.setattr(scheduling, "BULK_CANCEL_LEVEL", FEATURE_LEVEL + 1)
+    assert await admin._cancel_scheduled(topic) == 150
+    assert requests["Cancel"] <= 2 * PARTITIONS if is_upgraded else requests["Cancel"] == 2 * 150
+    assert await admin.list_scheduled(topic) == []
 
 
 def redrive(world, job):

@@ -7,15 +7,17 @@ the calls, and `rpc/server.py` registers the service.
 from __future__ import annotations
 
 import asyncio
-from functools import cache
+from functools import cache, partial
+from itertools import compress
 from typing import Any, Final
 
 import grpc
 
 from millpond.v1 import schedules_pb2 as pb
-from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
+from millpond.wire.errors import Forbidden, InvalidRecord, InvalidRequest, MillpondError
 from millpond.wire.needs import need_of
 from millpond.wire.records.batch import Producer, encode_batch
+from millpond.wire.schedules import CANCELLED_MAX
 from millpond_broker.access.authorizer import permission_for_topic
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation
@@ -119,14 +121,23 @@ class ScheduleService:
         return (is_restoring or image.role.is_standby) and is_administrator
 
     async def _cancel(self, request: pb.CancelScheduledRequest) -> pb.CancelScheduledResponse:
-        cancelled = await self._broker.schedules().cancel(
+        cancel = partial(
+            self._broker.schedules().cancel,
             request.partition,
             request.topic_id,
-            request.id,
             repeated=request.repeated,
             guard=_ownership_guard(),
         )
-        return pb.CancelScheduledResponse(cancelled=cancelled)
+        if not request.ids:
+            return pb.CancelScheduledResponse(cancelled=await cancel(request.id))
+        if request.id or len(request.ids) > CANCELLED_MAX:
+            raise InvalidRequest(reason=f"a cancellation needs either an id, or up to {CANCELLED_MAX} ids")
+        outcomes = await asyncio.gather(*map(cancel, request.ids), return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException) and not isinstance(outcome, Forbidden):
+                raise outcome
+        cancelled = compress(request.ids, [outcome is True for outcome in outcomes])
+        return pb.CancelScheduledResponse(cancelled_ids=cancelled)
 
     async def _list(self, request: pb.ListScheduledRequest) -> pb.ListScheduledResponse:
         listing = await self._broker.schedules().list(request.topic_id, request.limit, request.partitions)

@@ -627,7 +627,10 @@ type CancelScheduledRequest struct {
 	TopicId   []byte                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	Id        string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
 	// This is a retry: an earlier attempt got no response, and may have cancelled the message.
-	Repeated      bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	Repeated bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// Instead of `id`: up to 1,000 messages. One that the caller may not cancel is skipped. Needs feature level
+	// 27.
+	Ids           []string `protobuf:"bytes,5,rep,name=ids,proto3" json:"ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -690,10 +693,19 @@ func (x *CancelScheduledRequest) GetRepeated() bool {
 	return false
 }
 
+func (x *CancelScheduledRequest) GetIds() []string {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
 type CancelScheduledResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// False: there was no such message, or it is being posted.
-	Cancelled     bool `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	Cancelled bool `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
+	// The messages of `ids` that are cancelled.
+	CancelledIds  []string `protobuf:"bytes,2,rep,name=cancelled_ids,json=cancelledIds,proto3" json:"cancelled_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -733,6 +745,13 @@ func (x *CancelScheduledResponse) GetCancelled() bool {
 		return x.Cancelled
 	}
 	return false
+}
+
+func (x *CancelScheduledResponse) GetCancelledIds() []string {
+	if x != nil {
+		return x.CancelledIds
+	}
+	return nil
 }
 
 type FindScheduledRequest struct {
@@ -1319,14 +1338,16 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\vScheduledId\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
 	"\x06due_ms\x18\x02 \x01(\x03R\x05dueMs\x12\x1a\n" +
-	"\breplaced\x18\x03 \x01(\bR\breplaced\"}\n" +
+	"\breplaced\x18\x03 \x01(\bR\breplaced\"\x8f\x01\n" +
 	"\x16CancelScheduledRequest\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\x12\x1a\n" +
-	"\brepeated\x18\x04 \x01(\bR\brepeated\"7\n" +
+	"\brepeated\x18\x04 \x01(\bR\brepeated\x12\x10\n" +
+	"\x03ids\x18\x05 \x03(\tR\x03ids\"\\\n" +
 	"\x17CancelScheduledResponse\x12\x1c\n" +
-	"\tcancelled\x18\x01 \x01(\bR\tcancelled\"_\n" +
+	"\tcancelled\x18\x01 \x01(\bR\tcancelled\x12#\n" +
+	"\rcancelled_ids\x18\x02 \x03(\tR\fcancelledIds\"_\n" +
 	"\x14FindScheduledRequest\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x0e\n" +

@@ -37,8 +37,6 @@ RECEIVE_SECONDS: Final = 2.0
 """How long `receive` waits for a message that is known to exist. A new queue needs a moment to deliver its
 first message.
 """
-PAGE_MESSAGES: Final = 1000
-"""How many scheduled messages `purge` lists at once."""
 
 
 class Arrival(NamedTuple):
@@ -188,11 +186,7 @@ def purge(session: CelerySession, queue: str) -> int:
     topic = session.address.queue_topic(queue)
     count = 0
     with suppress(UnknownTopic, UnknownGroup):
-        while True:
-            page = admin.list_scheduled(topic, limit=PAGE_MESSAGES)
-            count += sum(session.producer.cancel(topic, each.id) for each in page)
-            if len(page) < PAGE_MESSAGES:
-                break
+        count += admin._cancel_scheduled(topic)  # noqa: SLF001 - it is not for programs
         count += admin.purge(topic, session.address.namespace, state="waiting")
         count += admin.purge(topic, session.address.namespace, state="ready")
     return count

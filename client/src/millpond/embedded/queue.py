@@ -264,7 +264,7 @@ class Queue:
             True if the record was cancelled. False if there is no such record, or it is too late to cancel
             it.
         """
-        return self._with_scheduler(lambda scheduler: scheduler.cancel(id))
+        return bool(self._with_scheduler(lambda scheduler: scheduler.cancel([id])))
 
     def find_scheduled(self, id: str) -> ScheduledMessage | None:  # noqa: A002 - as on a cluster
         """Look up a scheduled record.

@@ -144,14 +144,14 @@ class Scheduler:
             while log is not None and self._produce(log):
                 pass
 
-    def cancel(self, name: str) -> bool:
-        """Remove the message with this id, and return whether there was one."""
+    def cancel(self, names: Sequence[str]) -> list[str]:
+        """Remove the messages with these ids in one write, and return the ids that had a message."""
         with self._own_turn() as log:
-            if log is None or (number := self._named.get(name.encode())) is None:
-                return False
-            self._write(log, [_marker_batch(_REMOVED, json.dumps([number]).encode())])
-            self._trim_log(log)
-            return True
+            numbers = {name: self._named[name.encode()] for name in names if name.encode() in self._named}
+            if log is not None and numbers:
+                self._write(log, [_marker_batch(_REMOVED, json.dumps(list(numbers.values())).encode())])
+                self._trim_log(log)
+            return list(numbers)
 
     def erase_outlived(self) -> None:
         """Remove old segments, after moving their waiting messages to the end. Raises the errors of an

@@ -42,6 +42,8 @@ class Admin:
         self._inner = inner
         self._thread = thread
 
+    _cancel_scheduled = _as_blocking(asyncio_admin.Admin._cancel_scheduled)  # noqa: SLF001 - its blocking form
+
     create_topic = _as_blocking(asyncio_admin.Admin.create_topic)
     """Create a topic.
 

@@ -385,8 +385,13 @@ class JobScans:
         from millpond.tasks.backends.cluster import withdraw_unheld  # noqa: PLC0415 - it loads gRPC
 
         scheduled = [job.call for job in jobs if job.record is None]
-        taken = compress(scheduled, await for_each(self._jobs.port, scheduled, self._jobs.unschedule))
-        withdrawn = {call.message_key: False for call in taken}
+        withdrawn: dict[str, bool] = {}
+        for lane in sorted({call.lane for call in scheduled}):
+            keys = [call.message_key for call in scheduled if call.lane == lane]
+            withdrawn |= dict.fromkeys(await self._jobs.port.unschedule_many(lane, keys), False)
+        left = [call for call in scheduled if call.message_key not in withdrawn]
+        taken = compress(left, await for_each(self._jobs.port, left, self._jobs.unschedule))
+        withdrawn |= {call.message_key: False for call in taken}
         queues: dict[str, list[Stored]] = {}
         for job in jobs:
             if job.record is not None and job.record.key == job.call.message_key.encode():

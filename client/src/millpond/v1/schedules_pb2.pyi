@@ -101,22 +101,26 @@ class ScheduledId(_message.Message):
     def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., replaced: bool = ...) -> None: ...
 
 class CancelScheduledRequest(_message.Message):
-    __slots__ = ("partition", "topic_id", "id", "repeated")
+    __slots__ = ("partition", "topic_id", "id", "repeated", "ids")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     REPEATED_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
     partition: int
     topic_id: bytes
     id: str
     repeated: bool
-    def __init__(self, partition: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., repeated: bool = ...) -> None: ...
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, partition: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., repeated: bool = ..., ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CancelScheduledResponse(_message.Message):
-    __slots__ = ("cancelled",)
+    __slots__ = ("cancelled", "cancelled_ids")
     CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_IDS_FIELD_NUMBER: _ClassVar[int]
     cancelled: bool
-    def __init__(self, cancelled: bool = ...) -> None: ...
+    cancelled_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cancelled: bool = ..., cancelled_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class FindScheduledRequest(_message.Message):
     __slots__ = ("partition", "topic_id", "id")

@@ -32,3 +32,5 @@ ORDERED_JOBS_LEVEL: Final = 27
 """Job owners keep the jobs with one `order` value in a line (rule J21)."""
 QUEUE_BATCHES_LEVEL: Final = 27
 """One request describes, searches or receives from all of a broker's partitions of a queue (rule Q22)."""
+BULK_CANCEL_LEVEL: Final = 27
+"""One request cancels many scheduled messages (rule S1)."""

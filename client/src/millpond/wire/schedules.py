@@ -11,6 +11,8 @@ SCHEDULED_TOPIC: Final = "__scheduled"
 PARTITIONS: Final = 16
 ID_BYTES_MAX: Final = 200
 """The longest id that a sender may choose."""
+CANCELLED_MAX: Final = 1000
+"""The most messages that one request cancels."""
 YEAR_MS: Final = 366 * 24 * 3600 * 1000
 AHEAD_MS_MAX: Final = 10 * YEAR_MS
 """A later time is a mistake, such as one in microseconds."""

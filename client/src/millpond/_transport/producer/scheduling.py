@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.schedule_times import When
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection.channel import may_have_arrived
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.convert import error_of
@@ -43,8 +44,9 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
+from millpond.wire.feature_levels import BULK_CANCEL_LEVEL
 from millpond.wire.records.record import Headers
-from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
+from millpond.wire.schedules import CANCELLED_MAX, PARTITIONS, SCHEDULED_TOPIC, partition_of
 
 SCHEDULES: Final = pb.DESCRIPTOR.services_by_name["ScheduleService"]
 
@@ -52,6 +54,8 @@ MESSAGES_MAX: Final = 200
 """The limit on messages in one request."""
 BYTES_MAX: Final = 1 << 20
 """The limit on bytes in one request, unless a single message has more."""
+CANCELS_AT_ONCE: Final = 100
+"""How many messages are cancelled concurrently, if each needs its own request."""
 
 
 def coordinator_of(connection: Connection, partition: int) -> int:
@@ -303,13 +307,71 @@ async def cancel(
     """Cancel a scheduled message, and return whether it existed. Raises the last error at the deadline."""
     partition = partition_of(connection.view.full_name(topic), message_id)
     request = pb.CancelScheduledRequest(partition=partition, topic_id=topic_id, id=message_id)
+    return bool((await _send_cancellation(connection, request, deadline)).cancelled)
+
+
+async def cancel_many(connection: Connection, topic: str, ids: Iterable[str]) -> set[str]:
+    """Cancel scheduled messages in bulk, and return the ids of those that it has cancelled.
+
+    The others need `cancel`: they may be gone, or belong to another principal, or the brokers may be too old.
+    """
+    deadline = connection.deadline(None)
+    topic_id = (await connection.topic(topic, deadline)).topic_id
+    if connection.view.feature_level < BULK_CANCEL_LEVEL:
+        return set()
+    name = connection.view.full_name(topic)
+    by_partition: dict[int, list[str]] = {}
+    for message_id in ids:
+        by_partition.setdefault(partition_of(name, message_id), []).append(message_id)
+    requests = [
+        pb.CancelScheduledRequest(partition=partition, topic_id=topic_id, ids=its[at : at + CANCELLED_MAX])
+        for partition, its in by_partition.items()
+        for at in range(0, len(its), CANCELLED_MAX)
+    ]
+    responses = await _all_of(_send_cancellation(connection, request, deadline) for request in requests)
+    return {message_id for response in responses for message_id in response.cancelled_ids}
+
+
+async def cancel_all(connection: Connection, topic: str) -> int:
+    """Cancel all of a topic's scheduled messages, and return their number. Each page has its own deadline."""
+    await catch_up(connection, connection.deadline(None))  # the internal topic may be new
+    topic_id = (await connection.topic(topic, connection.deadline(None))).topic_id
+    count = 0
+    position: tuple[int, ...] = ()
+    while True:
+        deadline = connection.deadline(None)
+        page, has_more = await scan(connection, topic_id, position, CANCELLED_MAX, deadline, values=False)
+        cancelled = await cancel_many(connection, topic, [each.message.id for each in page])
+        count += len(cancelled)
+        left = [each.message.id for each in page if each.message.id not in cancelled]
+        for at in range(0, len(left), CANCELS_AT_ONCE):
+            part = left[at : at + CANCELS_AT_ONCE]
+            deadline = connection.deadline(None)
+            count += sum(await _all_of(cancel(connection, topic, topic_id, each, deadline) for each in part))
+        if not has_more:
+            return count
+        position = tuple(page[-1].position)
+
+
+async def _send_cancellation(
+    connection: Connection, request: pb.CancelScheduledRequest, deadline: Deadline
+) -> Any:
     retry = Retry(connection, deadline)
 
     def find_broker(_view: ClusterView) -> int:
         request.repeated = retry.failures > 0
-        return coordinator_of(connection, partition)
+        return coordinator_of(connection, request.partition)
 
-    return bool((await retry.call_routed(find_broker, SCHEDULES, "Cancel", request)).cancelled)
+    return await retry.call_routed(find_broker, SCHEDULES, "Cancel", request)
+
+
+async def _all_of(calls: Iterable[Awaitable[Any]]) -> list[Any]:
+    """Run calls concurrently. An error is raised only once all have ended."""
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return results
 
 
 async def find(
@@ -368,15 +430,7 @@ async def _ask_coordinators(
                 broker: request(partitions=coordinated_by(connection.view, SCHEDULED_TOPIC, broker))
                 for broker in brokers
             }
-            answers = await asyncio.gather(
-                *(retry.call(broker, SCHEDULES, method, requests[broker]) for broker in brokers),
-                return_exceptions=True,
-            )
-            for answer in answers:
-                if isinstance(answer, BaseException):
-                    raise answer
+            return await _all_of(retry.call(each, SCHEDULES, method, requests[each]) for each in brokers)
         except MillpondError as error:
             await retry.pause(error)
-        else:
-            return answers
     return []

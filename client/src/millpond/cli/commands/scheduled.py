@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 import click
@@ -15,9 +14,6 @@ from millpond.cli.session import CommonOptions, common, with_client
 if TYPE_CHECKING:
     from millpond.client import Client
     from millpond.schedules import ScheduledMessage
-
-_PAGE = 100
-"""How many messages `cancel --all` cancels concurrently."""
 
 
 class ScheduledGroup(CommandGroup):
@@ -101,7 +97,7 @@ def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: boo
     if everything == (id is not None):
         raise click.UsageError("give one of ID and --all")
     if id is None:
-        count = with_client(common, lambda client: _cancel_all(client, topic))
+        count = with_client(common, lambda client: client.admin._cancel_scheduled(topic))  # noqa: SLF001 - it is not for programs
         if common.as_objects:
             common.print_object({"topic": topic, "count": count})
         else:
@@ -119,15 +115,3 @@ def cancel(common: CommonOptions, topic: str, id: str | None, *, everything: boo
         print(f"cancelled {id}")
     if not is_cancelled:
         raise click.ClickException(f"{topic} has no scheduled message {id!r}, or it has been sent")
-
-
-async def _cancel_all(client: Client, topic: str) -> int:
-    """Cancel a topic's scheduled messages page by page, and return their number."""
-    count = 0
-    async with client.producer() as producer:
-        while True:
-            page = await client.admin.list_scheduled(topic, limit=_PAGE)
-            cancelled = sum(await asyncio.gather(*(producer.cancel(topic, each.id) for each in page)))
-            count += cancelled
-            if len(page) < _PAGE or not cancelled:
-                return count

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from millpond._jobs.backend_types import ABSENT, Put, Stored
+from millpond._jobs.backend_types import ABSENT, Place, Put, Stored
 from millpond._jobs.call import Member, TaskCall, encode, is_id
 from millpond._jobs.identity import are_different_tasks, id_reused, names_of
 from millpond._jobs.ids import beside_members, id_of_member, id_of_named_batch
@@ -45,7 +45,8 @@ PASSED_PER_JOB: Final = 200
 """Reading this many messages of a queue costs about as much as cancelling one by its key."""
 GIVEN_UP: Final = "!"
 """In stored batches, begins the digest of one whose continuation was given up."""
-_WAITING: Final = ("ready", "waiting")
+_WAITING: Final[tuple[Place, ...]] = ("ready", "waiting")
+_DELAYED: Final[tuple[Place, ...]] = ("scheduled",)
 
 
 class Record(Struct, frozen=True, omit_defaults=True):
@@ -434,8 +435,8 @@ async def _cancel_all(jobs: Jobs, record: Record, ids: Sequence[str]) -> None:
     if record.has_then:
         await cancel(record.id)
     left = await _without_ended(jobs.port, ids)
-    if record.due_ms <= jobs.port.now_ms():  # otherwise they are not in their queue yet
-        left = await _without_ended(jobs.port, await _cancel_waiting(jobs, record.lane, left))
+    places = _WAITING if record.due_ms <= jobs.port.now_ms() else _DELAYED
+    left = await _without_ended(jobs.port, await _cancel_waiting(jobs, record.lane, places, left))
     # Begin at the back. From the front, the cancellations would only run after the workers.
     for start in reversed(range(0, len(left), AT_ONCE)):
         await jobs.port.together([cancel(job) for job in left[start : start + AT_ONCE]])
@@ -453,12 +454,12 @@ async def _without_ended(port: Port, ids: Sequence[str]) -> list[str]:
     return left
 
 
-async def _cancel_waiting(jobs: Jobs, lane: str, ids: Sequence[str]) -> list[str]:
+async def _cancel_waiting(jobs: Jobs, lane: str, places: Sequence[Place], ids: Sequence[str]) -> list[str]:
     """Cancel many waiting jobs at once, by reading their queue for as long as that is cheaper than cancelling
     each by its key. Returns the jobs that are left.
     """
     left = dict.fromkeys(ids)
-    for place in _WAITING:
+    for place in places:
         cursor = None
         passed = 0
         while passed < PASSED_PER_JOB * len(left):

@@ -87,6 +87,11 @@ class Port(Protocol):
     async def unschedule(self, lane: str, key: str) -> bool:
         """Cancel a scheduled message. Returns False if there is none."""
 
+    async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
+        """Cancel scheduled messages in bulk. Returns the keys of those that it could; `unschedule` may still
+        cancel the others.
+        """
+
     async def find(self, lane: str, key: str) -> Found | None:
         """Return where the message with this key is."""
 
@@ -160,9 +165,11 @@ class Lease(Protocol):
 
 
 def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Page:
-    """Make a `Page` for a backend in which it is cheap to withdraw messages one by one, by their keys."""
+    """Make a `Page` for a backend in which it is cheap to withdraw these messages by their keys."""
 
     async def withdraw(keys: list[str]) -> dict[str, bool]:
+        if found and found[0].place == "scheduled":
+            return dict.fromkeys(await port.unschedule_many(lane, keys), False)
         withdrawals = await port.together([port.withdraw(lane, key) for key in keys])
         return {
             key: withdrawal.may_have_run

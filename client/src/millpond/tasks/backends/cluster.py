@@ -30,6 +30,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
 from millpond._transport.admin.topics import create_companion
 from millpond._transport.admin.work import LETTER_PAUSES
+from millpond._transport.producer import scheduling
 from millpond._transport.producer.delivery import Delivery
 from millpond._transport.producer.fast_path import FastSend
 from millpond.admin._lanes import LaneAdmin
@@ -291,6 +292,11 @@ class ClusterPort(RealPort):
         with suppress(UnknownTopic):
             return await (await self._opened_producer()).cancel(self._topic(lane), key)
         return False
+
+    async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
+        with suppress(UnknownTopic, Forbidden):
+            return sorted(await scheduling.cancel_many(self._connection, self._topic(lane), keys))
+        return []
 
     async def find(self, lane: str, key: str) -> Found | None:
         admin = self._lane_admin

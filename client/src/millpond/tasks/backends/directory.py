@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from millpond._jobs.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.call import encode, headers_of
@@ -63,6 +63,9 @@ from millpond.wire.errors import (
 from millpond.wire.jobs import is_follow_up
 from millpond.wire.needs import Need
 from millpond.wire.records.record import TopicPartition
+
+if TYPE_CHECKING:
+    from millpond.embedded.scheduled import Scheduler
 
 T = TypeVar("T")
 
@@ -191,6 +194,14 @@ class DirectoryPort(RealPort):
     async def unschedule(self, lane: str, key: str) -> bool:
         queue = self._queue(lane)
         return await self._in_thread(lambda: bool(queue.cancel(key)))
+
+    async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
+        return await self._with_scheduler(lane, lambda scheduler: scheduler.cancel(keys))
+
+    async def _with_scheduler(self, lane: str, function: Callable[[Scheduler], T]) -> T:
+        queue = self._queue(lane)
+        result: T = await self._in_thread(lambda: queue._with_scheduler(function))  # noqa: SLF001 - it is not for programs
+        return result
 
     async def find(self, lane: str, key: str) -> Found | None:
         queue = self._queue(lane)

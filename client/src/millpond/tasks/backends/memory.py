@@ -247,6 +247,9 @@ class MemoryPort:
             return True
         return self._repeated.pop((lane, key), None) is not None
 
+    async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
+        return [key for key in keys if await self.unschedule(lane, key)]
+
     async def find(self, lane: str, key: str) -> Found | None:
         self._release_due()
         message = self.messages.get((lane, key))

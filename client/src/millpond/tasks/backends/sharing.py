@@ -66,7 +66,7 @@ CALLS_MAX: Final = 64
 
 _CALLS: Final = frozenset(
     "append repeat unschedule find withdraw purge lanes peek peek_after count".split()
-    + "retry_now get put ask wait owners".split()
+    + "retry_now get put ask wait owners unschedule_many".split()
 )
 """The methods of `DirectoryPort` that other processes can call."""
 _HAND_OVER: Final = "hand_over"
@@ -105,6 +105,11 @@ class SharedDirectory(RealPort):
 
     async def page(self, lane: str, place: Place, cursor: Offsets | None) -> Page:
         return page_of(self, lane, *await self.peek_after(lane, place, cursor))
+
+    async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
+        with suppress(UnsupportedFormat):  # the holder is of the previous release
+            return list(await self._call("unschedule_many", (lane, keys)))
+        return []
 
     async def _call(self, name: str, arguments: tuple[Any, ...]) -> Any:
         """Run a call in this process if it is the holder, or else in the holder. If there is no holder, try
