@@ -9,14 +9,18 @@ import pytest
 
 from millpond._transport.connection.retry import Retry
 from millpond._transport.producer import scheduling
-from millpond.errors import BrokerNotReady
+from millpond.embedded import single_messages
+from millpond.errors import BrokerNotReady, UnsupportedFormat
 from millpond.receipts import Outcome
-from millpond.tasks import Fail, JobFailed
+from millpond.tasks import Fail, JobFailed, session
+from millpond.tasks._rules import listing
 from millpond.tasks._rules.owner_client import call_in
+from millpond.tasks.backends import cluster, directory, sharing
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.backends.directory import DirectoryPort
 from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.schedules import PARTITIONS
+from tests.support.waiting import block_until
 
 
 @pytest.fixture
@@ -152,6 +156,92 @@ async def test_scheduled_messages_are_cancelled_in_bulk_even_if_responses_are_lo
     assert await admin._cancel_scheduled(topic) == 150
     assert requests["Cancel"] <= 2 * PARTITIONS if is_upgraded else requests["Cancel"] == 2 * 150
     assert await admin.list_scheduled(topic) == []
+
+
+@pytest.fixture
+def decoded(monkeypatch):
+    """Collects the messages that lists decode. Pages are small."""
+    seen = []
+    monkeypatch.setattr(listing, "call_in", lambda found: seen.append(found) or call_in(found))
+    monkeypatch.setattr(cluster, "PAGE_MESSAGES", 10)
+    monkeypatch.setattr(scheduling, "RECENT_EACH", 2)
+    monkeypatch.setattr(directory, "SCHEDULED_PAGE", 10)
+    monkeypatch.setattr(single_messages, "PAGE", 10)
+    return seen
+
+
+def let_clock_pass(milliseconds):
+    until_ms = session.now_ms() + milliseconds
+    block_until(lambda: session.now_ms() > until_ms)
+
+
+@pytest.mark.parametrize("delay", [None, 3600])
+def test_a_list_of_the_newest_jobs_does_not_read_the_backlog(real, decoded, delay):
+    @real.app.task
+    def mail(number: int) -> None: ...
+
+    mail.using(delay=delay).enqueue_many(numbers(600))
+    let_clock_pass(2 * listing.CLOCKS_DIFFER_MS)
+    # Their delays are shorter, so they are not the last to be due.
+    newest = mail.using(delay=delay and delay / 2).enqueue_many(numbers(50)).jobs[::-1]
+    for app in (real.app, real.another()):  # in a directory, the second has to ask the holder
+        decoded.clear()
+        first = app.jobs(limit=20)
+        second = app.jobs(limit=20, before=first[-1].id)
+        assert [info.id for info in first + second] == [job.id for job in newest[:40]]
+        assert len(decoded) < 250
+    assert len(real.app.jobs(limit=1000)) == 650
+
+
+@pytest.mark.parametrize("delay", [None, 3600])
+def test_pages_have_each_job_once_whatever_the_clocks_of_callers_say(real, decoded, monkeypatch, delay):
+    """A job from a clock that is behind stands at its enqueue time. None is newer than its message."""
+
+    @real.app.task
+    def mail(number: int) -> None: ...
+
+    batches, now_ms = [], session.now_ms
+    for skew_ms in (300_000, 0, -300_000, 0):
+        with monkeypatch.context() as patch:
+            patch.setattr(session, "now_ms", lambda skew_ms=skew_ms: now_ms() + skew_ms)
+            batches.append({job.id for job in mail.using(delay=delay).enqueue_many(numbers(45)).jobs})
+        let_clock_pass(2 * listing.CLOCKS_DIFFER_MS)
+    listed = []
+    while len(listed) <= 180 and (page := real.app.jobs(limit=20, before=listed[-1] if listed else None)):
+        listed += [info.id for info in page]
+    assert listed == [info.id for info in real.app.jobs(limit=1000)]
+    ahead, right, behind, last = batches
+    assert [set(listed[at : at + 45]) for at in range(0, len(listed), 45)] == [last, right, ahead, behind]
+
+
+def test_a_list_finds_the_few_jobs_that_wait_among_finished_ones(real, decoded):
+    @real.app.task(retries=[3600])
+    async def mail(number: int) -> None:
+        if number % 40 == 0:
+            raise OSError
+
+    batch = mail.enqueue_many(numbers(400))
+    real.start()
+    real.until(lambda: batch.counts()["done"] == 390 and len(real.app.jobs(state="retrying")) == 10)
+    newest = [job.id for job in batch.jobs[::40][::-1]]
+    assert [info.id for info in real.app.jobs(state="retrying", limit=7)] == newest[:7]
+
+
+def test_delayed_jobs_are_listed_while_the_backend_is_of_the_previous_release(real, monkeypatch):
+    @real.app.task
+    def mail(number: int) -> None: ...
+
+    jobs = mail.using(delay=3600).enqueue_many(numbers(5)).jobs
+    monkeypatch.setattr(cluster, "RECENT_SCANS_LEVEL", FEATURE_LEVEL + 1)
+    monkeypatch.delattr(scheduling, "scan_recent")
+
+    async def unknown(_holder, name, arguments, usual=sharing._Holder._run):
+        if name in ("recent_after", "written_ms"):
+            raise UnsupportedFormat(what=name)
+        return await usual(_holder, name, arguments)
+
+    monkeypatch.setattr(sharing._Holder, "_run", unknown)
+    assert [info.id for info in real.app.jobs(before=jobs[3].id)] == [job.id for job in jobs[2::-1]]
 
 
 def redrive(world, job):

@@ -7,6 +7,7 @@ the calls, and `rpc/server.py` registers the service.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import cache, partial
 from itertools import compress
 from typing import Any, Final
@@ -161,6 +162,8 @@ class ScheduleService:
                 return True
             return call_gate.caller.decide(*permission_for_topic(image, Operation.VIEW, topic)).allowed
 
+        if request.HasField("recent"):
+            return await self._scan_recent(request, is_wanted)
         scanned, has_more = await self._broker.schedules().scan(
             tuple(request.after) or None, is_wanted, request.limit, request.partitions
         )
@@ -173,6 +176,22 @@ class ScheduleService:
             for position, listed in scanned.items()
         ]
         return pb.ScanScheduledResponse(messages=messages, has_more=has_more)
+
+    async def _scan_recent(
+        self, request: pb.ScanScheduledRequest, is_wanted: Callable[[bytes], bool]
+    ) -> pb.ScanScheduledResponse:
+        if request.after or not request.partitions:
+            raise InvalidRequest(reason="a scan of recent messages needs partitions, and takes no position")
+        ends = {each: end for each, end in sorted(request.recent.ends.items()) if each in request.partitions}
+        since_ms = max(0, request.recent.since_ms)
+        found, rest = await self._broker.schedules().scan_recent(ends, since_ms, is_wanted, request.limit)
+        messages = [
+            pb.ScannedMessage(
+                topic_id=listed.message.topic_id, message=_scheduled_message(listed, has_value=request.values)
+            )
+            for listed in found
+        ]
+        return pb.ScanScheduledResponse(messages=messages, has_more=bool(rest), ends=rest)
 
     async def _find(self, request: pb.FindScheduledRequest) -> pb.FindScheduledResponse:
         listed = await self._broker.schedules().find(request.partition, request.topic_id, request.id)
@@ -245,6 +264,7 @@ def _scheduled_message(listed: Listed, *, has_value: bool) -> pb.ScheduledMessag
         cron=cron,
         priority=message.priority,
         reason=listed.reason,
+        delayed_at_ms=message.delayed_at_ms,
         value=message.value if has_value else None,
         headers=[pb.ScheduledHeader(name=name, value=value) for name, value in headers],
     )

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
@@ -580,13 +580,30 @@ class ScheduleCoordinator:
             # At the position's due time, the messages of lower partitions come before it, and those of higher
             # ones after it.
             start = instant(due_ms + (self._number < partition), 0), 0
-        pending = self._machine.pending
-        targets = self._machine.targets
-        wanted = {each for each in pending.counts if is_wanted(targets[each].topic_id)}
         return {
             (due_ms_of(entry.when), self._number, target_of(entry.when), entry.number): entry
-            for entry in pending.entries_from(*start, wanted, limit)
+            for entry in self._machine.pending.entries_from(*start, self._wanted_targets(is_wanted), limit)
         }
+
+    async def recent_entries(
+        self, end: int, since_ms: int, is_wanted: Callable[[bytes], bool], limit: int
+    ) -> Sequence[Entry]:
+        """Return the last messages that were first written before the offset `end`, the newest first. Those
+        from before `since_ms` may be left out.
+        """
+        await self.host.partition.preloader.wait_for_time(since_ms)
+        await self._apply_committed_batches()
+        self.host.check_serving()
+        bounds, start = self.host.partition.offsets(since_ms)
+        if start is None:
+            return []
+        if start <= bounds.log_start:  # rewritten messages have lower numbers, and their times are not known
+            start = 0
+        return self._machine.pending.latest(self._wanted_targets(is_wanted), range(start, end), limit)
+
+    def _wanted_targets(self, is_wanted: Callable[[bytes], bool]) -> set[int]:
+        targets = self._machine.targets
+        return {each for each in self._machine.pending.counts if is_wanted(targets[each].topic_id)}
 
     def count(self, counts: dict[bytes, Counter[str]], now_ms: int) -> None:
         """Add to `counts`, by topic id, how many messages wait and how long the first one has been due."""
@@ -709,6 +726,30 @@ class Schedules:
                 await asyncio.sleep(0)
             if len(entries) <= limit:
                 return found, False
+
+    async def scan_recent(
+        self, ends: Mapping[int, int], since_ms: int, is_wanted: Callable[[bytes], bool], limit: int
+    ) -> tuple[Sequence[Listed], dict[int, int]]:
+        """Return the `recent_entries` of each partition in `ends`, and the ends of those that have more."""
+        if not 1 <= limit <= SCAN_MAX:
+            raise InvalidRequest(reason=f"a scan needs a limit from 1 to {SCAN_MAX}")
+        found: list[Listed] = []
+        rest = dict(ends)
+        room = SCAN_BYTES_MAX
+        for partition, end in ends.items():
+            coordinator = self._coordinator_at(partition)
+            entries = await coordinator.recent_entries(end, since_ms, is_wanted, limit)
+            for entry in entries:
+                if room <= 0:
+                    return found, rest
+                rest[partition] = entry.number
+                if (listed := await coordinator.listed(entry)) is not None:
+                    found.append(listed)
+                    room -= listed.message.size_bytes
+                await asyncio.sleep(0)
+            if len(entries) < limit:
+                del rest[partition]
+        return found, rest
 
     async def waiting(self, partition: int, offset: int | None, changed_since: int | None) -> WaitingPage:
         """Return one page of a partition's unproduced messages. Raises as `ScheduledLog.waiting` and

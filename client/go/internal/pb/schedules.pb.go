@@ -988,7 +988,10 @@ type ScanScheduledRequest struct {
 	Limit  uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	Values bool   `protobuf:"varint,4,opt,name=values,proto3" json:"values,omitempty"`
 	// As in ListScheduledRequest.
-	Partitions    []uint32 `protobuf:"varint,5,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	Partitions []uint32 `protobuf:"varint,5,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	// If set, the scan returns the most recently scheduled messages first, up to `limit` of each partition, and
+	// without positions. `after` must be empty. Needs feature level 27.
+	Recent        *RecentScan `protobuf:"bytes,6,opt,name=recent,proto3" json:"recent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1058,19 +1061,83 @@ func (x *ScanScheduledRequest) GetPartitions() []uint32 {
 	return nil
 }
 
+func (x *ScanScheduledRequest) GetRecent() *RecentScan {
+	if x != nil {
+		return x.Recent
+	}
+	return nil
+}
+
+type RecentScan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By partition of `__scheduled`: only messages that were first written before this offset. Partitions that
+	// are absent are skipped.
+	Ends map[uint32]uint64 `protobuf:"bytes,1,rep,name=ends,proto3" json:"ends,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Messages that were scheduled before this time, in ms since 1970, may be left out.
+	SinceMs       int64 `protobuf:"varint,2,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecentScan) Reset() {
+	*x = RecentScan{}
+	mi := &file_millpond_v1_schedules_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecentScan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecentScan) ProtoMessage() {}
+
+func (x *RecentScan) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_schedules_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecentScan.ProtoReflect.Descriptor instead.
+func (*RecentScan) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *RecentScan) GetEnds() map[uint32]uint64 {
+	if x != nil {
+		return x.Ends
+	}
+	return nil
+}
+
+func (x *RecentScan) GetSinceMs() int64 {
+	if x != nil {
+		return x.SinceMs
+	}
+	return 0
+}
+
 type ScanScheduledResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Ordered by position.
 	Messages []*ScannedMessage `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
 	// This broker has more messages.
-	HasMore       bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	HasMore bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	// For a `recent` scan: the `ends` of the next request, for this broker's partitions that have more.
+	Ends          map[uint32]uint64 `protobuf:"bytes,3,rep,name=ends,proto3" json:"ends,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScanScheduledResponse) Reset() {
 	*x = ScanScheduledResponse{}
-	mi := &file_millpond_v1_schedules_proto_msgTypes[14]
+	mi := &file_millpond_v1_schedules_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1149,7 @@ func (x *ScanScheduledResponse) String() string {
 func (*ScanScheduledResponse) ProtoMessage() {}
 
 func (x *ScanScheduledResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_schedules_proto_msgTypes[14]
+	mi := &file_millpond_v1_schedules_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1162,7 @@ func (x *ScanScheduledResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanScheduledResponse.ProtoReflect.Descriptor instead.
 func (*ScanScheduledResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{14}
+	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ScanScheduledResponse) GetMessages() []*ScannedMessage {
@@ -1112,6 +1179,13 @@ func (x *ScanScheduledResponse) GetHasMore() bool {
 	return false
 }
 
+func (x *ScanScheduledResponse) GetEnds() map[uint32]uint64 {
+	if x != nil {
+		return x.Ends
+	}
+	return nil
+}
+
 type ScannedMessage struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	TopicId []byte                 `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
@@ -1124,7 +1198,7 @@ type ScannedMessage struct {
 
 func (x *ScannedMessage) Reset() {
 	*x = ScannedMessage{}
-	mi := &file_millpond_v1_schedules_proto_msgTypes[15]
+	mi := &file_millpond_v1_schedules_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1136,7 +1210,7 @@ func (x *ScannedMessage) String() string {
 func (*ScannedMessage) ProtoMessage() {}
 
 func (x *ScannedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_schedules_proto_msgTypes[15]
+	mi := &file_millpond_v1_schedules_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1149,7 +1223,7 @@ func (x *ScannedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedMessage.ProtoReflect.Descriptor instead.
 func (*ScannedMessage) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{15}
+	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ScannedMessage) GetTopicId() []byte {
@@ -1185,15 +1259,17 @@ type ScheduledMessage struct {
 	// Why the message is due but has not been posted. Empty: no known reason.
 	Reason string `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The value and headers are set only if they were requested.
-	Value         []byte             `protobuf:"bytes,8,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	Headers       []*ScheduledHeader `protobuf:"bytes,9,rep,name=headers,proto3" json:"headers,omitempty"`
+	Value   []byte             `protobuf:"bytes,8,opt,name=value,proto3,oneof" json:"value,omitempty"`
+	Headers []*ScheduledHeader `protobuf:"bytes,9,rep,name=headers,proto3" json:"headers,omitempty"`
+	// When the message's delay began, by its coordinator's clock. 0: it has no delay, or that is not known.
+	DelayedAtMs   int64 `protobuf:"varint,10,opt,name=delayed_at_ms,json=delayedAtMs,proto3" json:"delayed_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ScheduledMessage) Reset() {
 	*x = ScheduledMessage{}
-	mi := &file_millpond_v1_schedules_proto_msgTypes[16]
+	mi := &file_millpond_v1_schedules_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1281,7 @@ func (x *ScheduledMessage) String() string {
 func (*ScheduledMessage) ProtoMessage() {}
 
 func (x *ScheduledMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_schedules_proto_msgTypes[16]
+	mi := &file_millpond_v1_schedules_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1294,7 @@ func (x *ScheduledMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduledMessage.ProtoReflect.Descriptor instead.
 func (*ScheduledMessage) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{16}
+	return file_millpond_v1_schedules_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ScheduledMessage) GetId() string {
@@ -1282,6 +1358,13 @@ func (x *ScheduledMessage) GetHeaders() []*ScheduledHeader {
 		return x.Headers
 	}
 	return nil
+}
+
+func (x *ScheduledMessage) GetDelayedAtMs() int64 {
+	if x != nil {
+		return x.DelayedAtMs
+	}
+	return 0
 }
 
 var File_millpond_v1_schedules_proto protoreflect.FileDescriptor
@@ -1362,7 +1445,7 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"partitions\x18\x04 \x03(\rR\n" +
 	"partitions\"R\n" +
 	"\x15ListScheduledResponse\x129\n" +
-	"\bmessages\x18\x01 \x03(\v2\x1d.millpond.v1.ScheduledMessageR\bmessages\"\x95\x01\n" +
+	"\bmessages\x18\x01 \x03(\v2\x1d.millpond.v1.ScheduledMessageR\bmessages\"\xc6\x01\n" +
 	"\x14ScanScheduledRequest\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x14\n" +
 	"\x05after\x18\x02 \x03(\x04R\x05after\x12\x14\n" +
@@ -1370,14 +1453,26 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\x06values\x18\x04 \x01(\bR\x06values\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x05 \x03(\rR\n" +
-	"partitions\"k\n" +
+	"partitions\x12/\n" +
+	"\x06recent\x18\x06 \x01(\v2\x17.millpond.v1.RecentScanR\x06recent\"\x97\x01\n" +
+	"\n" +
+	"RecentScan\x125\n" +
+	"\x04ends\x18\x01 \x03(\v2!.millpond.v1.RecentScan.EndsEntryR\x04ends\x12\x19\n" +
+	"\bsince_ms\x18\x02 \x01(\x03R\asinceMs\x1a7\n" +
+	"\tEndsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xe6\x01\n" +
 	"\x15ScanScheduledResponse\x127\n" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.millpond.v1.ScannedMessageR\bmessages\x12\x19\n" +
-	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"\x80\x01\n" +
+	"\bhas_more\x18\x02 \x01(\bR\ahasMore\x12@\n" +
+	"\x04ends\x18\x03 \x03(\v2,.millpond.v1.ScanScheduledResponse.EndsEntryR\x04ends\x1a7\n" +
+	"\tEndsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x80\x01\n" +
 	"\x0eScannedMessage\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1a\n" +
 	"\bposition\x18\x02 \x03(\x04R\bposition\x127\n" +
-	"\amessage\x18\x03 \x01(\v2\x1d.millpond.v1.ScheduledMessageR\amessage\"\xb4\x02\n" +
+	"\amessage\x18\x03 \x01(\v2\x1d.millpond.v1.ScheduledMessageR\amessage\"\xd8\x02\n" +
 	"\x10ScheduledMessage\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
 	"\x06due_ms\x18\x02 \x01(\x03R\x05dueMs\x12\x15\n" +
@@ -1388,7 +1483,9 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\bpriority\x18\x06 \x01(\rR\bpriority\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x19\n" +
 	"\x05value\x18\b \x01(\fH\x01R\x05value\x88\x01\x01\x126\n" +
-	"\aheaders\x18\t \x03(\v2\x1c.millpond.v1.ScheduledHeaderR\aheadersB\x06\n" +
+	"\aheaders\x18\t \x03(\v2\x1c.millpond.v1.ScheduledHeaderR\aheaders\x12\"\n" +
+	"\rdelayed_at_ms\x18\n" +
+	" \x01(\x03R\vdelayedAtMsB\x06\n" +
 	"\x04_keyB\b\n" +
 	"\x06_value2\xf2\x03\n" +
 	"\x0fScheduleService\x12G\n" +
@@ -1411,7 +1508,7 @@ func file_millpond_v1_schedules_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_schedules_proto_rawDescData
 }
 
-var file_millpond_v1_schedules_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_millpond_v1_schedules_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_millpond_v1_schedules_proto_goTypes = []any{
 	(*ScheduleRequest)(nil),         // 0: millpond.v1.ScheduleRequest
 	(*MessageToSchedule)(nil),       // 1: millpond.v1.MessageToSchedule
@@ -1427,44 +1524,50 @@ var file_millpond_v1_schedules_proto_goTypes = []any{
 	(*ListScheduledRequest)(nil),    // 11: millpond.v1.ListScheduledRequest
 	(*ListScheduledResponse)(nil),   // 12: millpond.v1.ListScheduledResponse
 	(*ScanScheduledRequest)(nil),    // 13: millpond.v1.ScanScheduledRequest
-	(*ScanScheduledResponse)(nil),   // 14: millpond.v1.ScanScheduledResponse
-	(*ScannedMessage)(nil),          // 15: millpond.v1.ScannedMessage
-	(*ScheduledMessage)(nil),        // 16: millpond.v1.ScheduledMessage
-	(Need)(0),                       // 17: millpond.v1.Need
-	(*ErrorDetail)(nil),             // 18: millpond.v1.ErrorDetail
+	(*RecentScan)(nil),              // 14: millpond.v1.RecentScan
+	(*ScanScheduledResponse)(nil),   // 15: millpond.v1.ScanScheduledResponse
+	(*ScannedMessage)(nil),          // 16: millpond.v1.ScannedMessage
+	(*ScheduledMessage)(nil),        // 17: millpond.v1.ScheduledMessage
+	nil,                             // 18: millpond.v1.RecentScan.EndsEntry
+	nil,                             // 19: millpond.v1.ScanScheduledResponse.EndsEntry
+	(Need)(0),                       // 20: millpond.v1.Need
+	(*ErrorDetail)(nil),             // 21: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_schedules_proto_depIdxs = []int32{
 	1,  // 0: millpond.v1.ScheduleRequest.messages:type_name -> millpond.v1.MessageToSchedule
 	2,  // 1: millpond.v1.MessageToSchedule.cron:type_name -> millpond.v1.CronTimes
 	3,  // 2: millpond.v1.MessageToSchedule.expiring_cron:type_name -> millpond.v1.ExpiringCronTimes
 	4,  // 3: millpond.v1.MessageToSchedule.headers:type_name -> millpond.v1.ScheduledHeader
-	17, // 4: millpond.v1.MessageToSchedule.need:type_name -> millpond.v1.Need
+	20, // 4: millpond.v1.MessageToSchedule.need:type_name -> millpond.v1.Need
 	2,  // 5: millpond.v1.ExpiringCronTimes.times:type_name -> millpond.v1.CronTimes
 	6,  // 6: millpond.v1.ScheduleResponse.scheduled:type_name -> millpond.v1.ScheduledId
-	18, // 7: millpond.v1.ScheduleResponse.error:type_name -> millpond.v1.ErrorDetail
-	16, // 8: millpond.v1.FindScheduledResponse.message:type_name -> millpond.v1.ScheduledMessage
-	16, // 9: millpond.v1.ListScheduledResponse.messages:type_name -> millpond.v1.ScheduledMessage
-	15, // 10: millpond.v1.ScanScheduledResponse.messages:type_name -> millpond.v1.ScannedMessage
-	16, // 11: millpond.v1.ScannedMessage.message:type_name -> millpond.v1.ScheduledMessage
-	2,  // 12: millpond.v1.ScheduledMessage.cron:type_name -> millpond.v1.CronTimes
-	4,  // 13: millpond.v1.ScheduledMessage.headers:type_name -> millpond.v1.ScheduledHeader
-	0,  // 14: millpond.v1.ScheduleService.Schedule:input_type -> millpond.v1.ScheduleRequest
-	0,  // 15: millpond.v1.ScheduleService.ScheduleInTransaction:input_type -> millpond.v1.ScheduleRequest
-	7,  // 16: millpond.v1.ScheduleService.Cancel:input_type -> millpond.v1.CancelScheduledRequest
-	9,  // 17: millpond.v1.ScheduleService.Find:input_type -> millpond.v1.FindScheduledRequest
-	11, // 18: millpond.v1.ScheduleService.List:input_type -> millpond.v1.ListScheduledRequest
-	13, // 19: millpond.v1.ScheduleService.Scan:input_type -> millpond.v1.ScanScheduledRequest
-	5,  // 20: millpond.v1.ScheduleService.Schedule:output_type -> millpond.v1.ScheduleResponse
-	5,  // 21: millpond.v1.ScheduleService.ScheduleInTransaction:output_type -> millpond.v1.ScheduleResponse
-	8,  // 22: millpond.v1.ScheduleService.Cancel:output_type -> millpond.v1.CancelScheduledResponse
-	10, // 23: millpond.v1.ScheduleService.Find:output_type -> millpond.v1.FindScheduledResponse
-	12, // 24: millpond.v1.ScheduleService.List:output_type -> millpond.v1.ListScheduledResponse
-	14, // 25: millpond.v1.ScheduleService.Scan:output_type -> millpond.v1.ScanScheduledResponse
-	20, // [20:26] is the sub-list for method output_type
-	14, // [14:20] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	21, // 7: millpond.v1.ScheduleResponse.error:type_name -> millpond.v1.ErrorDetail
+	17, // 8: millpond.v1.FindScheduledResponse.message:type_name -> millpond.v1.ScheduledMessage
+	17, // 9: millpond.v1.ListScheduledResponse.messages:type_name -> millpond.v1.ScheduledMessage
+	14, // 10: millpond.v1.ScanScheduledRequest.recent:type_name -> millpond.v1.RecentScan
+	18, // 11: millpond.v1.RecentScan.ends:type_name -> millpond.v1.RecentScan.EndsEntry
+	16, // 12: millpond.v1.ScanScheduledResponse.messages:type_name -> millpond.v1.ScannedMessage
+	19, // 13: millpond.v1.ScanScheduledResponse.ends:type_name -> millpond.v1.ScanScheduledResponse.EndsEntry
+	17, // 14: millpond.v1.ScannedMessage.message:type_name -> millpond.v1.ScheduledMessage
+	2,  // 15: millpond.v1.ScheduledMessage.cron:type_name -> millpond.v1.CronTimes
+	4,  // 16: millpond.v1.ScheduledMessage.headers:type_name -> millpond.v1.ScheduledHeader
+	0,  // 17: millpond.v1.ScheduleService.Schedule:input_type -> millpond.v1.ScheduleRequest
+	0,  // 18: millpond.v1.ScheduleService.ScheduleInTransaction:input_type -> millpond.v1.ScheduleRequest
+	7,  // 19: millpond.v1.ScheduleService.Cancel:input_type -> millpond.v1.CancelScheduledRequest
+	9,  // 20: millpond.v1.ScheduleService.Find:input_type -> millpond.v1.FindScheduledRequest
+	11, // 21: millpond.v1.ScheduleService.List:input_type -> millpond.v1.ListScheduledRequest
+	13, // 22: millpond.v1.ScheduleService.Scan:input_type -> millpond.v1.ScanScheduledRequest
+	5,  // 23: millpond.v1.ScheduleService.Schedule:output_type -> millpond.v1.ScheduleResponse
+	5,  // 24: millpond.v1.ScheduleService.ScheduleInTransaction:output_type -> millpond.v1.ScheduleResponse
+	8,  // 25: millpond.v1.ScheduleService.Cancel:output_type -> millpond.v1.CancelScheduledResponse
+	10, // 26: millpond.v1.ScheduleService.Find:output_type -> millpond.v1.FindScheduledResponse
+	12, // 27: millpond.v1.ScheduleService.List:output_type -> millpond.v1.ListScheduledResponse
+	15, // 28: millpond.v1.ScheduleService.Scan:output_type -> millpond.v1.ScanScheduledResponse
+	23, // [23:29] is the sub-list for method output_type
+	17, // [17:23] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_schedules_proto_init() }
@@ -1482,14 +1585,14 @@ func file_millpond_v1_schedules_proto_init() {
 		(*MessageToSchedule_ExpiringCron)(nil),
 	}
 	file_millpond_v1_schedules_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millpond_v1_schedules_proto_msgTypes[16].OneofWrappers = []any{}
+	file_millpond_v1_schedules_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_schedules_proto_rawDesc), len(file_millpond_v1_schedules_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -209,14 +209,14 @@ class ScanAdmin(QueueContents):
         if not backward:
             messages, reached = await self._read_listed(reading, span, count)
             return messages, (reached, end)
-        oldest = await self._list(reading, start, 1)  # skip the offsets before the oldest dead letter
+        oldest = await self._list(reading, start, 1)  # skip the offsets before the oldest message
         start = oldest[0].offset if oldest else end
         while start < end:
             first = max(start, end - count)
             messages, reached = await self._read_listed(reading, (first, end), count + 1)
             if reached == end:
                 return messages, (start, first)
-            # The newest dead letters did not fit, so try a shorter span.
+            # The newest messages did not fit, so try a shorter span.
             count = max(1, min(count // 2, reached - first))
         return [], (end, end)
 

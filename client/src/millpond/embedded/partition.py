@@ -67,6 +67,12 @@ class Partition:
         with self.lock:
             return self.log.log_start, self.log.log_end
 
+    def offset_at(self, timestamp: int) -> int:
+        """Return the offset of the first record from `timestamp` on, or else the log end."""
+        with self.lock:
+            found = self.log.find_time(timestamp)
+            return self.log.log_end if found is None else found[0]
+
     def end_of_earlier(self, timestamp: int) -> int:
         """Return an offset from which no readable record is older than `timestamp`."""
         below = self.readable_end

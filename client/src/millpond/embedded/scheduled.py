@@ -23,6 +23,7 @@ import logging
 import secrets
 import threading
 import time
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -176,6 +177,30 @@ class Scheduler:
         with self._own_turn() as log:
             numbers = heapq.nsmallest(limit, self._waiting, key=lambda number: self._waiting[number].due_ms)
             return [] if log is None else [_described(self._read_message(log, each)) for each in numbers]
+
+    def recent(self, end: int, since_ms: int, limit: int) -> tuple[list[tuple[bytes, int]], int | None]:
+        """Return the last messages with numbers below `end`, as their values and the starts of their delays.
+        Those from before `since_ms` may be left out. Also return the next `end`, if there are more.
+        """
+        with self._own_turn() as log:
+            if log is None:
+                return [], None
+            start = log.offset_at(since_ms)
+            if start <= log.bounds()[0]:  # moved messages have lower numbers, and their times are not known
+                start = 0
+            numbers = sorted(self._waiting)
+            first, last = bisect_left(numbers, start), bisect_left(numbers, end)
+            page = numbers[max(first, last - limit) : last]
+            records = (self._read_message(log, number) for number in page)
+            found = [(record.value or b"", int(record.headers.get(DELAYED_AT, 0))) for record in records]
+            return found, page[0] if last - first > limit else None
+
+    def delayed_at_ms(self, name: str) -> int:
+        """Return when the delay of the message with this id began, or 0."""
+        with self._own_turn() as log:
+            if log is None or (number := self._named.get(name.encode())) is None:
+                return 0
+            return int(self._read_message(log, number).headers.get(DELAYED_AT, 0))
 
     @contextmanager
     def _own_turn(self) -> Iterator[Partition | None]:

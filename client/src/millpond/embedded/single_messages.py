@@ -289,6 +289,29 @@ class SingleMessages:
         found = islice(self._matching(group, [state], wanted, after), wanted.limit)
         return sorted((message for _, message in found), key=lambda each: each.record.timestamp)
 
+    def recent(
+        self, group: str, state: MessageState, ends: Mapping[str, int] | None, since_ms: int
+    ) -> tuple[list[MessageStatus], dict[str, int] | None]:
+        """Return the last messages in this state before each log's offset in `ends`, by default its end.
+        Those from before `since_ms` may be left out. Also return the next `ends`, if there may be more.
+        """
+        found: list[MessageStatus] = []
+        rest = {}
+        for place, partition in self._work.sources().items():
+            name = str(place)
+            end = partition.readable_end if ends is None else ends.get(name, 0)
+            oldest = next(self._list_at(group, place, _LISTED[state], partition.offset_at(since_ms), 1), None)
+            if oldest is None or oldest.record.offset >= end:
+                continue
+            first = max(oldest.record.offset, end - PAGE)
+            for message in self._list_at(group, place, _LISTED[state], first, PAGE):
+                if message.record.offset >= end:
+                    break
+                found.append(message)
+            if first > oldest.record.offset:
+                rest[name] = first
+        return found, rest or None
+
     def _matching(
         self, group: str, states: Sequence[MessageState], wanted: Filter, after: Mapping[TopicPartition, int]
     ) -> Iterator[tuple[int, MessageStatus]]:

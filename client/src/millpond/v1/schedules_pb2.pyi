@@ -157,26 +157,52 @@ class ListScheduledResponse(_message.Message):
     def __init__(self, messages: _Optional[_Iterable[_Union[ScheduledMessage, _Mapping]]] = ...) -> None: ...
 
 class ScanScheduledRequest(_message.Message):
-    __slots__ = ("topic_id", "after", "limit", "values", "partitions")
+    __slots__ = ("topic_id", "after", "limit", "values", "partitions", "recent")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    RECENT_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     after: _containers.RepeatedScalarFieldContainer[int]
     limit: int
     values: bool
     partitions: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, topic_id: _Optional[bytes] = ..., after: _Optional[_Iterable[int]] = ..., limit: _Optional[int] = ..., values: bool = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
+    recent: RecentScan
+    def __init__(self, topic_id: _Optional[bytes] = ..., after: _Optional[_Iterable[int]] = ..., limit: _Optional[int] = ..., values: bool = ..., partitions: _Optional[_Iterable[int]] = ..., recent: _Optional[_Union[RecentScan, _Mapping]] = ...) -> None: ...
+
+class RecentScan(_message.Message):
+    __slots__ = ("ends", "since_ms")
+    class EndsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    ends: _containers.ScalarMap[int, int]
+    since_ms: int
+    def __init__(self, ends: _Optional[_Mapping[int, int]] = ..., since_ms: _Optional[int] = ...) -> None: ...
 
 class ScanScheduledResponse(_message.Message):
-    __slots__ = ("messages", "has_more")
+    __slots__ = ("messages", "has_more", "ends")
+    class EndsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
     messages: _containers.RepeatedCompositeFieldContainer[ScannedMessage]
     has_more: bool
-    def __init__(self, messages: _Optional[_Iterable[_Union[ScannedMessage, _Mapping]]] = ..., has_more: bool = ...) -> None: ...
+    ends: _containers.ScalarMap[int, int]
+    def __init__(self, messages: _Optional[_Iterable[_Union[ScannedMessage, _Mapping]]] = ..., has_more: bool = ..., ends: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ScannedMessage(_message.Message):
     __slots__ = ("topic_id", "position", "message")
@@ -189,7 +215,7 @@ class ScannedMessage(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., position: _Optional[_Iterable[int]] = ..., message: _Optional[_Union[ScheduledMessage, _Mapping]] = ...) -> None: ...
 
 class ScheduledMessage(_message.Message):
-    __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason", "value", "headers")
+    __slots__ = ("id", "due_ms", "key", "size_bytes", "cron", "priority", "reason", "value", "headers", "delayed_at_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     DUE_MS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -199,6 +225,7 @@ class ScheduledMessage(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
+    DELAYED_AT_MS_FIELD_NUMBER: _ClassVar[int]
     id: str
     due_ms: int
     key: bytes
@@ -208,4 +235,5 @@ class ScheduledMessage(_message.Message):
     reason: str
     value: bytes
     headers: _containers.RepeatedCompositeFieldContainer[ScheduledHeader]
-    def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., priority: _Optional[int] = ..., reason: _Optional[str] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ...) -> None: ...
+    delayed_at_ms: int
+    def __init__(self, id: _Optional[str] = ..., due_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., priority: _Optional[int] = ..., reason: _Optional[str] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., delayed_at_ms: _Optional[int] = ...) -> None: ...

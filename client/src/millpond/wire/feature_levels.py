@@ -34,3 +34,5 @@ QUEUE_BATCHES_LEVEL: Final = 27
 """One request describes, searches or receives from all of a broker's partitions of a queue (rule Q22)."""
 BULK_CANCEL_LEVEL: Final = 27
 """One request cancels many scheduled messages (rule S1)."""
+RECENT_SCANS_LEVEL: Final = 27
+"""A scan can begin with the most recently scheduled messages (rule J10)."""

@@ -17,7 +17,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Sequence
 from itertools import islice, repeat
-from operator import add
+from operator import add, attrgetter
 from typing import Final, NamedTuple
 
 TARGET_BITS: Final = 20
@@ -124,6 +124,7 @@ class _Leaf:
 
 _FIRST: Final = (-1, -1)
 """The start of the first leaf, which sorts before every message."""
+_NUMBER: Final = attrgetter("number")
 
 
 class DueIndex:
@@ -228,6 +229,20 @@ class DueIndex:
                 if target_of(its) in targets:
                     yield leaf.entry(at)
             start = 0
+
+    def latest(self, targets: Container[int], numbers: range, count: int) -> list[Entry]:
+        """Return up to `count` messages for these targets within `numbers`, the highest number first."""
+        found: list[Entry] = []
+        highest = [(max(leaf.numbers), at) for at, leaf in enumerate(self._leaves) if leaf.numbers]
+        for number, index in sorted(highest, reverse=True):
+            if number < (found[-1].number if len(found) == count else numbers.start):
+                break
+            leaf = self._leaves[index]
+            if min(leaf.numbers) < numbers.stop:
+                entries = (leaf.entry(at) for at, its in enumerate(leaf.numbers) if its in numbers)
+                found += [entry for entry in entries if target_of(entry.when) in targets]
+                found = heapq.nlargest(count, found, key=_NUMBER)
+        return found
 
     def take(self, count: int, before: int) -> _Leaf | None:
         """Remove and return up to `count` of the first messages whose instants are below `before`.
@@ -437,6 +452,12 @@ class Pending:
         ]
         runs = (due_index.entries_from(when, number, targets) for due_index in (*due, self.later))
         return list(islice(heapq.merge(*runs), count))
+
+    def latest(self, targets: Collection[int], numbers: range, count: int) -> list[Entry]:
+        """As `DueIndex.latest`, in all indexes."""
+        indexes = {due_index for target in targets for due_index in self._indexes_for(target)}
+        found = (entry for due_index in indexes for entry in due_index.latest(targets, numbers, count))
+        return heapq.nlargest(count, found, key=_NUMBER)
 
     # --- messages that are not taken ------------------------------------------------------------------
 

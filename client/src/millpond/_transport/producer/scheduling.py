@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -45,6 +45,7 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.feature_levels import BULK_CANCEL_LEVEL
+from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import Headers
 from millpond.wire.schedules import CANCELLED_MAX, PARTITIONS, SCHEDULED_TOPIC, partition_of
 
@@ -54,6 +55,8 @@ MESSAGES_MAX: Final = 200
 """The limit on messages in one request."""
 BYTES_MAX: Final = 1 << 20
 """The limit on bytes in one request, unless a single message has more."""
+RECENT_EACH: Final = 100
+"""How many messages of each partition a page of `scan_recent` has."""
 CANCELS_AT_ONCE: Final = 100
 """How many messages are cancelled concurrently, if each needs its own request."""
 
@@ -416,6 +419,23 @@ async def scan(
     # A coordinator that has more has left out its messages after its last one, so the result must end there.
     complete_to = min(ends)
     return [message for message in messages if tuple(message.position) <= complete_to], True
+
+
+async def scan_recent(
+    connection: Connection, topic: str, ends: Mapping[int, int] | None, since_ms: int
+) -> tuple[list[pb.ScheduledMessage], dict[int, int]]:
+    """Return the next most recently scheduled messages, and the `ends` from which the scan continues."""
+    deadline = connection.deadline(None)
+    if ends is None:
+        await catch_up(connection, deadline)  # the internal topic may be new
+    topic_id = (await connection.topic(topic, deadline)).topic_id
+    recent = pb.RecentScan(ends=ends or dict.fromkeys(range(PARTITIONS), OFFSET_MAX), since_ms=since_ms)
+    request = partial(
+        pb.ScanScheduledRequest, topic_id=topic_id, limit=RECENT_EACH, values=True, recent=recent
+    )
+    answers = await _ask_coordinators(connection, "Scan", request, deadline)
+    rest = {partition: end for answer in answers for partition, end in answer.ends.items()}
+    return [each.message for answer in answers for each in answer.messages], rest
 
 
 async def _ask_coordinators(

@@ -1,7 +1,8 @@
 """Lists and counts the jobs of an app (rule J10).
 
 A job without a message comes from the catalog of its owner, at a cost that grows only with the answer. Only
-its queue knows the state of a job with a message, so the queues are read page by page.
+its queue knows the state of a job with a message, so the queues are read page by page: for a list, from their
+ends back to the time of its oldest job.
 
 `tasks.admin` and `tasks.app` list and count, and `tasks.scans` searches with the same parts.
 
@@ -12,7 +13,7 @@ purged are still kept, or if a dead letter's job has no stored failure.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -26,7 +27,7 @@ from millpond._jobs.status import JOB, STATES, JobInfo, State, Status, View, con
 from millpond.tasks._rules.describing import described
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask_all, call_in
-from millpond.tasks._rules.port import Port, earlier_now_ms
+from millpond.tasks._rules.port import Port, Written, earlier_now_ms, undated_page
 from millpond.wire.errors import InvalidConfig
 
 LIST_MAX: Final = 10_000
@@ -35,6 +36,8 @@ LETTERS_READ_MAX: Final = 1000
 """Up to this many dead letters, a list of failed jobs reads them all and asks no catalog."""
 FIND_TOGETHER: Final = 50
 """How many dead letters a list searches for at once."""
+CLOCKS_DIFFER_MS: Final = 10
+"""How much later than its message's time a job can stand in a list. A list reads this much further back."""
 
 _PLACES: Final[dict[State | None, tuple[Place, ...]]] = {
     None: ("scheduled", "ready", "leased", "waiting"),
@@ -76,7 +79,10 @@ async def list_jobs(
     port = jobs.port
     position = None
     if before is not None:
-        position = Position.of((await jobs.inspect(before)).status.call)
+        status, found = await jobs.inspect(before)
+        is_queued = found is not None and found.place in _PLACES[None]
+        written_ms = await port.written_ms(status.call.lane, status.call.message_key) if is_queued else 0
+        position = _position_of(status.call, written_ms)
     states = STATES if state is None else (state,)
     wanted = Selection(states, tasks, queue, waiting)
     lanes = await _lanes_of(port, queue)
@@ -92,11 +98,10 @@ async def list_jobs(
     newest = _Newest(limit, position, field or "")
     for lane in lanes:
         for place in places:
-            async for messages in _pages(port, lane, place):
-                await _add_messages(port, newest, wanted, messages)
+            await _add_from_queue(port, newest, wanted, lane, place)
     if in_catalog:
         await _add_from_catalogs(port, newest, replace(wanted, states=tuple(in_catalog)))
-    return await described(port, newest.views)
+    return await described(port, [view for _, view in newest.jobs])
 
 
 def state_with(waiting: bool | None, state: State | None) -> State | None:
@@ -131,46 +136,71 @@ class _Newest:
         self.part_size = TOGETHER if field else min(limit, TOGETHER)
         """How many jobs to read at first. Without a field, they usually fill the list."""
         self.before = before
-        self.views: list[View] = []
+        self.jobs: list[tuple[Position, View]] = []
+
+    @property
+    def last(self) -> Position | None:
+        """The position of the oldest job, once the list is full."""
+        return self.jobs[-1][0] if len(self.jobs) == self.limit else None
 
     def has_room_for(self, position: Position) -> bool:
         """Whether a job at this position would get into the list."""
         order = position.order
         if self.before is not None and order >= self.before.order:
             return False
-        return len(self.views) < self.limit or order >= _order_of(self.views[-1])
+        return self.last is None or order >= self.last.order
 
     def is_full_down_to(self, position: Position) -> bool:
         """Whether no job that is older than this position can get into the list any more."""
-        return len(self.views) == self.limit and _order_of(self.views[-1]) >= position.order
+        return self.last is not None and self.last.order >= position.order
 
-    def add(self, views: Iterable[View]) -> None:
+    def add(self, jobs: Iterable[tuple[Position, View]]) -> None:
         """Add jobs, and keep the newest. Of several views of one job, the last counts."""
-        if self.field:
-            views = [view for view in views if has_field(self.field, bytes(view.status.call.arguments))]
-        unique = {view.status.call.id: view for view in (*self.views, *views)}
-        self.views = sorted(unique.values(), key=_order_of, reverse=True)[: self.limit]
+        unique = {position.id: (position, view) for position, view in self.jobs}
+        for position, view in jobs:
+            if not self.field or has_field(self.field, bytes(view.status.call.arguments)):
+                unique[position.id] = position, view
+        self.jobs = sorted(unique.values(), key=lambda job: job[0].order, reverse=True)[: self.limit]
 
 
-def _order_of(view: View) -> tuple[int, str]:
-    return Position.of(view.status.call).order
-
-
-def _position_of(message: Message) -> Position:
-    call, _ = message
+def _position_of(call: TaskCall, written_ms: int) -> Position:
+    """Return where a job stands in lists. It cannot be newer than its message, whatever its caller's clock
+    has said, so a list need not read the messages from before its oldest job.
+    """
+    if written_ms:
+        return Position(min(call.enqueued_ms, written_ms + CLOCKS_DIFFER_MS), call.id)
     return Position.of(call)
 
 
-async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages: Sequence[Message]) -> None:
+async def _add_from_queue(port: Port, newest: _Newest, wanted: Selection, lane: str, place: Place) -> None:
+    """Add the wanted jobs in one place of a lane, until no further one can get into the list."""
+    cursor = None
+    while True:
+        if place == "dead":  # failed jobs keep the positions that they have in the catalogs
+            page, cursor = await undated_page(port, lane, place, cursor)
+        else:
+            since_ms = 0 if newest.last is None else max(0, newest.last.enqueued_ms - CLOCKS_DIFFER_MS)
+            page, cursor = await port.recent(lane, place, cursor, since_ms)
+        await _add_messages(port, newest, wanted, page)
+        if cursor is None:
+            return
+
+
+async def _add_messages(port: Port, newest: _Newest, wanted: Selection, page: Sequence[Written]) -> None:
     """Add the wanted jobs among these messages. Only the statuses of jobs that may get into the list are
     read.
     """
-    matching = [(call, found) for call, found in messages if wanted.has_task(call.task, call.queue)]
-    left = sorted(matching, key=lambda message: _position_of(message).order, reverse=True)
+    left = [
+        (_position_of(call, written_ms), (call, found))
+        for found, written_ms in page
+        if (call := call_in(found)) and is_listed(call) and wanted.has_task(call.task, call.queue)
+    ]
+    left.sort(key=lambda pair: pair[0].order, reverse=True)
     part_size = newest.part_size
-    while left := [message for message in left if newest.has_room_for(_position_of(message))]:
-        views = await views_of(port, left[:part_size])
-        newest.add(view for view in views if view is not None and wanted.has_view(view))
+    while left := [(position, message) for position, message in left if newest.has_room_for(position)]:
+        positions, messages = zip(*left[:part_size], strict=True)
+        views = zip(positions, await views_of(port, messages), strict=True)
+        newest.add((position, view) for position, view in views if view and wanted.has_view(view))
         left = left[part_size:]
         part_size = TOGETHER
 
@@ -181,7 +211,8 @@ async def _add_from_catalogs(port: Port, newest: _Newest, wanted: Selection) -> 
     while True:
         positions, has_more = await newest_in_catalogs(port, wanted, before, newest.part_size)
         candidates = [position for position in positions if newest.has_room_for(position)]
-        newest.add(view for view in await views_in_catalogs(port, wanted, candidates) if view is not None)
+        views = await views_in_catalogs(port, wanted, candidates)
+        newest.add((Position.of(view.status.call), view) for view in views if view is not None)
         if not has_more or newest.is_full_down_to(positions[-1]):
             return
         before = positions[-1]
@@ -310,15 +341,6 @@ async def _count_place(
 
 async def _lanes_of(port: Port, queue: str | None) -> list[str]:
     return [lane for lane in await port.lanes() if queue in (None, queue_of(lane))]
-
-
-async def _pages(port: Port, lane: str, place: Place) -> AsyncGenerator[list[Message], None]:
-    cursor = None
-    while True:
-        page, _, cursor = await port.page(lane, place, cursor)
-        yield with_calls(page)
-        if cursor is None:
-            return
 
 
 def with_calls(messages: Sequence[Found]) -> list[Message]:

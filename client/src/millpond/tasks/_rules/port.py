@@ -7,7 +7,7 @@ directory and memory, and `tests/sim/tasks` implements it with faults.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from millpond._jobs.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.call import queue_of
@@ -56,6 +56,10 @@ class Page(NamedTuple):
     """
     cursor: Any = None
     """Where the next page begins. None after the last."""
+
+
+Written: TypeAlias = tuple[Found, int]
+"""A message, and when its backend has written it, in ms since 1970. 0: that is not known."""
 
 
 class Port(Protocol):
@@ -112,6 +116,16 @@ class Port(Protocol):
 
     async def page(self, lane: str, place: Place, cursor: Any, /) -> Page:
         """Return the page of a place other than `settled` at a cursor, or the first page."""
+
+    async def recent(
+        self, lane: str, place: Place, cursor: Any, since_ms: int, /
+    ) -> tuple[list[Written], Any]:
+        """As `page`, beginning with the messages that were written last. It may leave out those from before
+        `since_ms`. Also returns the next cursor, or None.
+        """
+
+    async def written_ms(self, lane: str, key: str) -> int:
+        """Return the time that `recent` gives for the message with this key."""
 
     async def count(self, lane: str) -> dict[Place, int]:
         """Return how many messages are ready, leased and waiting."""
@@ -178,6 +192,12 @@ def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Pa
         }
 
     return Page(found, withdraw, cursor)
+
+
+async def undated_page(port: Port, lane: str, place: Place, cursor: Any) -> tuple[list[Written], Any]:
+    """Stand in for `Port.recent` with `Port.page`, which leaves out no message."""
+    page = await port.page(lane, place, cursor)
+    return [(found, 0) for found in page.found], page.cursor
 
 
 async def peeked_queue_conditions(port: Port, lane: str, key: str) -> QueueConditions:

@@ -33,12 +33,12 @@ from millpond._transport.admin.work import LETTER_PAUSES
 from millpond._transport.producer import scheduling
 from millpond._transport.producer.delivery import Delivery
 from millpond._transport.producer.fast_path import FastSend
-from millpond.admin._lanes import LaneAdmin
+from millpond.admin._lanes import LaneAdmin, RecentAdmin
 from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.producer import Producer
-from millpond.tasks._rules.port import Page, QueueConditions, Repeated, page_of
+from millpond.tasks._rules.port import Page, QueueConditions, Repeated, Written, page_of, undated_page
 from millpond.tasks._rules.releases import is_declaration_key
 from millpond.tasks.backends._fast_path import IN_TURN, FastPath
 from millpond.tasks.backends._record_sizes import RecordSizes
@@ -63,7 +63,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import ORDERED_JOBS_LEVEL
+from millpond.wire.feature_levels import ORDERED_JOBS_LEVEL, RECENT_SCANS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
@@ -383,6 +383,35 @@ class ClusterPort(RealPort):
             return page_of(self, lane, [])
         found = [Found("scheduled", message.value or b"") for message in step.items]
         return page_of(self, lane, found, step.rest(len(found)))
+
+    async def recent(self, lane: str, place: Place, cursor: Any, since_ms: int) -> tuple[list[Written], Any]:
+        assert place != "settled", "a queue does not list these"
+        topic = self._topic(lane)
+        with suppress(UnknownTopic, UnknownGroup):
+            if place == "scheduled":
+                if isinstance(cursor, Cursor) or self._connection.view.feature_level < RECENT_SCANS_LEVEL:
+                    return await undated_page(self, lane, place, cursor)
+                scheduled, ends = await scheduling.scan_recent(self._connection, topic, cursor, since_ms)
+                return [(Found(place, each.value), each.delayed_at_ms) for each in scheduled], ends or None
+            admin = RecentAdmin(self._connection)
+            if cursor and since_ms and (cursor := await admin.narrowed(cursor, topic, since_ms)) is None:
+                return [], None
+            step = await admin.scan_queue(topic, topic, state=place, after=cursor, each=PAGE_MESSAGES)
+            return [(found_of(it), it.record.timestamp) for it in step.items], step.rest(len(step.items))
+        return [], None
+
+    async def written_ms(self, lane: str, key: str) -> int:
+        connection = self._connection
+        topic = self._topic(lane)
+        deadline = connection.deadline(None)
+        with suppress(UnknownTopic):
+            if message := await self._lane_admin.find_message(topic, topic, key=key.encode()):
+                return message.record.timestamp
+            topic_id = (await connection.topic(topic, deadline)).topic_id
+            scheduled = await scheduling.find(connection, topic, topic_id, key, deadline)
+            if scheduled is not None and connection.view.feature_level >= RECENT_SCANS_LEVEL:
+                return scheduled.delayed_at_ms
+        return 0
 
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from millpond._jobs.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.call import encode, headers_of
@@ -36,7 +36,7 @@ from millpond._jobs.ownership import MessageName
 from millpond._jobs.sizes import BESIDE_VALUE_BYTES, VALUE_BYTES_CEILING
 from millpond._jobs.status import JOB, decode_status
 from millpond.runner import Runner
-from millpond.tasks._rules.port import Repeated
+from millpond.tasks._rules.port import Repeated, Written
 from millpond.tasks._rules.releases import is_declaration_key
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
@@ -64,9 +64,6 @@ from millpond.wire.jobs import is_follow_up
 from millpond.wire.needs import Need
 from millpond.wire.records.record import TopicPartition
 
-if TYPE_CHECKING:
-    from millpond.embedded.scheduled import Scheduler
-
 T = TypeVar("T")
 
 GROUP: Final = "tasks"
@@ -76,6 +73,8 @@ STATE: Final = "state"
 THREADS: Final = 16
 PAGE: Final = 5000
 """The most messages, or writes of keys, in one page."""
+SCHEDULED_PAGE: Final = 1000
+"""The most scheduled messages in one page. None is produced while a page is read."""
 RECORDS_CONFIG: Final = {"record_bytes_max": VALUE_BYTES_CEILING + BESIDE_VALUE_BYTES}
 """The holder takes the values of all processes, whose `value_bytes_max` may be higher than its own."""
 LANE_CONFIG: Final = {**RECORDS_CONFIG, "retention_ms": 86_400_000, "segment_ms": 86_400_000}
@@ -198,7 +197,7 @@ class DirectoryPort(RealPort):
     async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
         return await self._with_scheduler(lane, lambda scheduler: scheduler.cancel(keys))
 
-    async def _with_scheduler(self, lane: str, function: Callable[[Scheduler], T]) -> T:
+    async def _with_scheduler(self, lane: str, function: Callable[[Any], T]) -> T:
         queue = self._queue(lane)
         result: T = await self._in_thread(lambda: queue._with_scheduler(function))  # noqa: SLF001 - it is not for programs
         return result
@@ -259,8 +258,9 @@ class DirectoryPort(RealPort):
         self, lane: str, place: Place, after: Offsets | None
     ) -> tuple[list[Found], Offsets | None]:
         """Return a page of messages, and where the next begins if there may be one."""
-        if place == "scheduled":  # an embedded queue lists these only from the first on
-            return await self.peek(lane, place, sys.maxsize), None
+        if place == "scheduled":
+            scheduled, rest = await self.recent_after(lane, place, after, 0)
+            return [found for found, _ in scheduled], rest
         queue = self._queue(lane)
         offsets = dict(after or {})
         starts = {TopicPartition(topic, 0): offset for topic, offset in offsets.items()}
@@ -269,6 +269,28 @@ class DirectoryPort(RealPort):
             offsets[record.topic] = max(offsets.get(record.topic, 0), record.offset + 1)
         next_page = offsets if len(messages) == PAGE else None
         return [found_of(message) for message in messages], next_page
+
+    async def recent_after(
+        self, lane: str, place: Place, after: Offsets | None, since_ms: int
+    ) -> tuple[list[Written], Offsets | None]:
+        """As `Port.recent`, with types that other processes can decode."""
+        if place == "scheduled":
+            end = sys.maxsize if after is None else after[place]
+            values, rest = await self._with_scheduler(
+                lane, lambda it: it.recent(end, since_ms, SCHEDULED_PAGE)
+            )
+            return [(Found(place, value), at_ms) for value, at_ms in values], {place: rest} if rest else None
+        queue = self._queue(lane)
+        recent = partial(queue._with_messages, queue._messages.recent, GROUP, place, after, since_ms)  # noqa: SLF001 - it is not for programs
+        messages, ends = await self._in_thread(recent)
+        return [(found_of(message), message.record.timestamp) for message in messages], ends
+
+    async def written_ms(self, lane: str, key: str) -> int:
+        if delayed_at_ms := await self._with_scheduler(lane, lambda it: it.delayed_at_ms(key)):
+            return delayed_at_ms
+        queue = self._queue(lane)
+        message = await self._in_thread(lambda: queue.find_message(GROUP, key=key.encode()))
+        return 0 if message is None else int(message.record.timestamp)
 
     async def count(self, lane: str) -> dict[Place, int]:
         queue = self._queue(lane)

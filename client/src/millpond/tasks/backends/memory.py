@@ -20,7 +20,14 @@ from millpond._jobs.owner.commands import decode_client_command
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._jobs.status import JOB, Status, status_in
 from millpond.tasks import session
-from millpond.tasks._rules.port import Page, QueueConditions, Repeated, page_of, peeked_queue_conditions
+from millpond.tasks._rules.port import (
+    Page,
+    QueueConditions,
+    Repeated,
+    Written,
+    page_of,
+    peeked_queue_conditions,
+)
 from millpond.tasks._rules.ticks import next_run
 from millpond.tasks.backends._memory_owner import MemoryOwner
 from millpond.wire.companions import PRIORITIES
@@ -61,6 +68,7 @@ class MemoryMessage:
         self._port = port
         self.sent = sent
         self.number = number
+        self.written_ms = port.now_ms()
         self.place: Place = "ready"
         self.due_ms = 0
         self.failures = 0
@@ -299,6 +307,17 @@ class MemoryPort:
 
     async def page(self, lane: str, place: Place, _cursor: object) -> Page:
         return page_of(self, lane, await self.peek(lane, place, len(self.messages) + 1))
+
+    async def recent(
+        self, lane: str, place: Place, _cursor: object, since_ms: int
+    ) -> tuple[list[Written], None]:
+        self._release_due()
+        messages = self._messages_in(lane, place)
+        return [(each.found, each.written_ms) for each in messages if each.written_ms >= since_ms], None
+
+    async def written_ms(self, lane: str, key: str) -> int:
+        message = self.messages.get((lane, key))
+        return 0 if message is None else message.written_ms
 
     async def count(self, lane: str) -> dict[Place, int]:
         places: tuple[Place, ...] = ("ready", "leased", "waiting", "dead")
