@@ -20,13 +20,13 @@ import millpond
 from millpond.errors import InvalidConfig
 from millpond.gateways import listening_socket
 from millpond_gateway.http.app import make_app
-from millpond_gateway.http.bodies import BodyBudget
 from millpond_gateway.http.gateway import Gateway, Gateways
 from millpond_gateway.http.origin_checks import Callers
 from millpond_gateway.http.readers import OPEN_MAX
 from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server
 from millpond_gateway.mqtt.session_pools import Options
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
 from millpond_gateway.shared.listener import BACKLOG
@@ -111,7 +111,7 @@ async def run(
     millpond.connect(bootstrap)  # only checks the settings
     async with AsyncExitStack() as stack:
         services = []
-        bodies = BodyBudget()
+        budget = Budget()
         make_api: Callable[..., Any] = partial(make_app, bootstrap=bootstrap)
         for protocol, address, make in (("http", http, make_api), ("schemas", schemas, make_schema_app)):
             if address is None:
@@ -123,15 +123,17 @@ async def run(
                 Gateways(lambda its: Gateway(Cluster(bootstrap, delivery_s, its), reads_max), credentials_max)
             )
             gateways.of(ANONYMOUS)  # starts to connect before the first request arrives
-            server = Server(callers.with_cors(make(gateways, callers, bodies)), certificate, key)
+            server = Server(callers.with_cors(make(gateways, callers, budget)), certificate, key)
             stops = gateways.drain, server.stop
             services.append(
                 _Service(protocol, _address_of(listener, address), server.run_on(listener), stops)
             )
         if mqtt is not None:
-            services.append(await _open_mqtt_service(stack, bootstrap, delivery_s, mqtt, names))
+            services.append(
+                await _open_mqtt_service(stack, bootstrap, delivery_s, mqtt, names, budget=budget)
+            )
         if kafka is not None:
-            services.append(await _open_kafka_service(stack, bootstrap, delivery_s, kafka))
+            services.append(await _open_kafka_service(stack, bootstrap, delivery_s, kafka, budget))
         _install_stop_handlers(services, stops_with_stdin=stops_with_stdin)
         # The objects that exist by now live as long as the process. Scanning them in every garbage collection
         # would delay requests.
@@ -154,7 +156,13 @@ class _Service(NamedTuple):
 
 
 async def _open_mqtt_service(
-    stack: AsyncExitStack, bootstrap: str | None, delivery_s: float, mqtt: Mqtt, names: Collection[str]
+    stack: AsyncExitStack,
+    bootstrap: str | None,
+    delivery_s: float,
+    mqtt: Mqtt,
+    names: Collection[str],
+    *,
+    budget: Budget,
 ) -> _Service:
     from millpond_gateway.mqtt.app import MqttGateway  # noqa: PLC0415 - needs an extra of its own
 
@@ -169,14 +177,20 @@ async def _open_mqtt_service(
         is_on_demand=mqtt.is_on_demand,
     )
     gateway = MqttGateway(
-        bootstrap, delivery_s, options, certificate=mqtt.certificate_file, key=mqtt.key_file, origins=names
+        bootstrap,
+        delivery_s,
+        options,
+        budget,
+        certificate=mqtt.certificate_file,
+        key=mqtt.key_file,
+        origins=names,
     )
     await stack.enter_async_context(gateway)
     return _Service("mqtt", _address_of(listener, mqtt.address), gateway.run_on(listener), (gateway.stop,))
 
 
 async def _open_kafka_service(
-    stack: AsyncExitStack, bootstrap: str | None, delivery_s: float, kafka: Kafka
+    stack: AsyncExitStack, bootstrap: str | None, delivery_s: float, kafka: Kafka, budget: Budget
 ) -> _Service:
     from millpond_gateway.kafka.app import KafkaGateway  # noqa: PLC0415 - needs an extra of its own
     from millpond_gateway.kafka.gateway import Options  # noqa: PLC0415 - needs an extra of its own
@@ -200,6 +214,7 @@ async def _open_kafka_service(
         bootstrap,
         options,
         address,
+        budget,
         is_advertised=kafka.advertised is not None or not is_anywhere,
         certificate=kafka.certificate_file,
         key=kafka.key_file,

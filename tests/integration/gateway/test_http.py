@@ -13,7 +13,7 @@ import pytest
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
-from millpond_gateway.http.stream_budget import READING_BYTES_MAX, TURN_BYTES
+from millpond_gateway.shared.budget import BUDGET_BYTES, TURN_BYTES
 from tests.support.gateway import Gateway, next_event, open_stream, running
 from tests.support.waiting import block_until
 
@@ -166,7 +166,7 @@ def test_callers_that_pause_get_every_message_once_although_they_outnumber_the_t
     with ExitStack() as stack:
         streams = [
             stack.enter_context(open_stream(gateway, f"/v1/topics/{topic}/stream"))
-            for _ in range(READING_BYTES_MAX // TURN_BYTES + 3)
+            for _ in range(BUDGET_BYTES // 2 // TURN_BYTES + 3)
         ]
         for answer in streams[-1], *streams[:3]:
             assert next_event(answer)["event"] == "start"

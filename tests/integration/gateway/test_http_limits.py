@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
-from millpond_gateway.http.bodies import BODIES_BYTES_MAX, BODY_BYTES_MAX, GZIP_MEMBERS_MAX
+from millpond_gateway.http.bodies import BODY_BYTES_MAX, GZIP_MEMBERS_MAX
 from millpond_gateway.http.json_limits import DEPTH_MAX, ITEMS_MAX, MESSAGES_MAX
 from millpond_gateway.http.members import MEMBERS_MAX
 from millpond_gateway.http.readers import OPEN_MAX, PIECE_BYTES_MAX
 from millpond_gateway.http.routes.producing import HEADERS_MAX
+from millpond_gateway.shared.budget import BUDGET_BYTES
 from tests.support.gateway import Answer, Gateway, running
-from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.real, pytest.mark.alone]
 
@@ -126,14 +126,16 @@ def test_the_largest_requests_of_several_callers_take_turns(gateway: Gateway):
         assert list(answers) == [status for _, status in requests]
 
 
-def test_bodies_that_arrive_together_are_limited(gateway: Gateway):
-    with ExitStack() as stack:
-        for _ in range(BODIES_BYTES_MAX // BODY_BYTES_MAX):
+def test_a_large_body_waits_while_others_fill_the_budget_and_a_small_one_passes(gateway: Gateway):
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
+        for _ in range(BUDGET_BYTES // BODY_BYTES_MAX):
             caller = stack.enter_context(closing(gateway.connect()))
             caller.request("POST", "/produce", bytes(BODY_BYTES_MAX - 1), {"Content-Length": BODY_BYTES_MAX})
-        block_until(lambda: gateway.call("POST", "/produce", bytes(9)).status == 503)
+        large = pool.submit(gateway.call, "POST", "/produce", bytes(BODY_BYTES_MAX))
         assert gateway.call("POST", "/produce", bytes(8)).status == 400
-    block_until(lambda: gateway.call("POST", "/produce", bytes(9)).status == 400)
+        assert not large.done()
+        stack.close()
+        assert large.result().status == 400
 
 
 def test_an_answer_ends_at_its_limit_and_the_next_has_the_rest(gateway: Gateway):

@@ -18,6 +18,7 @@ from millpond_gateway.mqtt.packets.codec import encode
 from millpond_gateway.mqtt.queues import WorkQueues
 from millpond_gateway.mqtt.session_pool import SessionPool
 from millpond_gateway.mqtt.session_pools import Options, SessionPools
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
 from tests.support.gateway import running
@@ -69,7 +70,7 @@ async def test_a_session_pool_is_not_replaced_before_the_will_of_its_last_client
         SessionPools(
             partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options(credentials_max=1)
         ) as pools,
-        Listener(partial(MqttLink, pools, None), None, None, "--certificate").accepting(port),
+        Listener(partial(MqttLink, pools, Budget(), None), None, None, "--certificate").accepting(port),
     ):
         reader, writer = await asyncio.open_connection(*port.getsockname())
         writer.write(encode(leaving, Version.V5_0))

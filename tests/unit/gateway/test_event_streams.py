@@ -5,10 +5,11 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from millpond_gateway.http import events, stream_budget
+from millpond_gateway.http import events
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.events import KEEP_ALIVE, PIECE_BYTES, EventStream, event, first_turn
-from millpond_gateway.http.stream_budget import TURN_BYTES, StreamBudget, Turn
+from millpond_gateway.shared import budget as budgets
+from millpond_gateway.shared.budget import TURN_BYTES, Budget, Turn
 
 PIECE = b"data: 1\n\n"
 
@@ -16,7 +17,7 @@ PIECE = b"data: 1\n\n"
 @pytest.fixture(autouse=True)
 def _haste(monkeypatch):
     monkeypatch.setattr(events, "PATIENCE_SECONDS", 0.001)
-    monkeypatch.setattr(stream_budget, "TURN_SECONDS", 0.0)
+    monkeypatch.setattr(budgets, "TURN_SECONDS", 0.0)
 
 
 class Stream:
@@ -61,7 +62,7 @@ class Stream:
 @pytest.mark.parametrize(("count", "reads"), [(0, 0), (100, 1)], ids=["at a comment", "at an event"])
 async def test_a_caller_that_stops_reading_and_leaves_has_cost_one_read(monkeypatch, count, reads):
     monkeypatch.setattr(events, "KEEP_ALIVE_SECONDS", 0.001)
-    before, budget = asyncio.all_tasks(), StreamBudget(TURN_BYTES)
+    before, budget = asyncio.all_tasks(), Budget(2 * TURN_BYTES)
     stream = Stream(budget, count, is_reading=False)
     await stream.is_stuck.wait()
     stream.leaves.set()
@@ -70,7 +71,7 @@ async def test_a_caller_that_stops_reading_and_leaves_has_cost_one_read(monkeypa
 
 
 async def test_slow_callers_make_way_for_a_quick_one_and_lose_nothing():
-    budget = StreamBudget(2 * TURN_BYTES)
+    budget = Budget(4 * TURN_BYTES)
     slow = [Stream(budget, 5, is_reading=False) for _ in range(10)]
     for each in slow:
         await each.is_stuck.wait()
@@ -85,7 +86,7 @@ async def test_slow_callers_make_way_for_a_quick_one_and_lose_nothing():
 
 
 async def test_neither_an_endless_backlog_nor_an_idle_stream_keeps_the_turn():
-    budget = StreamBudget(TURN_BYTES)
+    budget = Budget(2 * TURN_BYTES)
     others = Stream(budget, 1, ends=False), Stream(budget, 10**9)
     await Stream(budget, 5).task
     for each in others:
@@ -93,28 +94,29 @@ async def test_neither_an_endless_backlog_nor_an_idle_stream_keeps_the_turn():
         await each.task
 
 
-async def test_beyond_the_budget_for_unsent_events_the_stream_that_has_waited_longest_ends():
-    large = b"x" * 3 * PIECE_BYTES
-    budget = StreamBudget(TURN_BYTES, unsent_bytes=2 * len(large))
-    streams = []
-    for _ in range(3):
-        streams.append(Stream(budget, 2, large, is_reading=False))
-        await streams[-1].is_stuck.wait()
-    await Stream(budget, 1).task  # it gets its turn once the last of them is counted
-    for each in streams:
+async def test_a_stalled_caller_loses_its_stream_only_if_its_large_event_keeps_others_waiting(monkeypatch):
+    monkeypatch.setattr(events, "STALLED_SECONDS", 0.001)
+    large = b"x" * (TURN_BYTES + 1)
+    budget = Budget(2 * TURN_BYTES)
+    small = Stream(budget, 2, is_reading=False)
+    await small.is_stuck.wait()
+    stalled = Stream(budget, 2, large, is_reading=False)
+    await stalled.is_stuck.wait()
+    await Stream(budget, 1).task
+    for each in small, stalled:
         each.is_reading.set()
-    await asyncio.gather(*(each.task for each in streams))
-    assert [len(each.taken) for each in streams] == [PIECE_BYTES, 2 * len(large), 2 * len(large)]
+        await each.task
+    assert (small.taken, stalled.taken, budget.lent_bytes) == (2 * PIECE, b"", 0)
 
 
 async def test_a_new_stream_that_gets_no_turn_is_refused(monkeypatch):
     monkeypatch.setattr(events, "ADMISSION_SECONDS", 0.001)
-    budget = StreamBudget(TURN_BYTES)
+    budget = Budget(2 * TURN_BYTES)
     async with AsyncExitStack() as stack:
         await first_turn(budget, stack)
         with pytest.raises(Refusal):
             await first_turn(budget, stack)
-    assert (budget.waiting, budget.turns.locked()) == (0, False)
+    assert (budget.waiting_readers, budget.turns.locked()) == (0, False)
 
 
 def test_only_data_ends_a_block_and_an_id_follows_its_data():

@@ -9,20 +9,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond_gateway.kafka import gateway as module
 from millpond_gateway.kafka.framing import (
     ARRIVE_SECONDS,
-    CROWDED_SECONDS,
     REQUEST_BYTES_MAX,
     UNAUTHENTICATED_BYTES_MAX,
     KafkaLink,
 )
 from millpond_gateway.kafka.gateway import Gateway, Options
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, CROWDED_SECONDS, Budget
+from millpond_gateway.shared.listener import COPIES, READ_BYTES_MAX
 from millpond_gateway.shared.tasks import Background
 
 NAME = b"x" * 586
 REQUEST = struct.pack(">ihhih", 10 + len(NAME), 18, 0, 1, len(NAME)) + NAME
 """It asks for versions, and has 600 bytes."""
+LARGE_BYTES = 400_000
+LARGE = struct.pack(">i", LARGE_BYTES) + bytes(LARGE_BYTES - 1)
+"""A request that lacks its last byte. The budget has room for one and a half of these."""
 
 
 class Client:
@@ -33,13 +36,24 @@ class Client:
         self.answered = asyncio.Event()
         self.link = KafkaLink(server.gateway)
         self.link.open_links = server.links
+        self.link.read_buffer = memoryview(bytearray(READ_BYTES_MAX))
         self.link.connection_made(self)
+        self.unread = b""
 
     def sends(self, data: bytes) -> None:
-        self.link.data_received(data)
+        """Add to the bytes in the socket, which the link reads as far as it wants."""
+        self.unread += data
+        while self.unread and self.is_read:
+            buffer = self.link.get_buffer(-1)
+            size = min(len(buffer), len(self.unread))
+            buffer[:size], self.unread = self.unread[:size], self.unread[size:]
+            self.link.buffer_updated(size)
 
     def get_extra_info(self, name: str):
         return ("127.0.0.1", 9092) if name.endswith("name") else None
+
+    def get_write_buffer_size(self) -> int:
+        return COPIES * 2 * LARGE_BYTES
 
     def set_write_buffer_limits(self, high: int) -> None: ...
 
@@ -74,53 +88,43 @@ async def connected(server: SimpleNamespace) -> Client:
 
 
 @pytest.fixture
-async def server(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(module, "BACKLOG_BYTES_MAX", 1000)
+async def server():
     clusters = SimpleNamespace(use=lambda _: nullcontext(SimpleNamespace()), refuses_anonymous=False)
     async with Background() as background:
-        server = SimpleNamespace(gateway=Gateway(Options(), clusters, None, background, None), links=set())
+        clusters.background = background
+        budget = Budget(COPIES * LARGE_BYTES * 3 // 2)
+        server = SimpleNamespace(gateway=Gateway(Options(), clusters, None, None, budget), links=set())
         yield server
         for link in list(server.links):
             link.connection_lost(None)
+        assert (budget.lent_bytes, budget.is_crowded) == (0, False)
 
 
-async def test_with_too_much_of_unfinished_requests_one_after_the_other_is_read_to_its_end(server):
-    clients = [await connected(server) for _ in range(4)]
-    for client in clients[:3]:
-        client.sends(REQUEST[:400])
-    clients[1].sends(REQUEST[400:410])
-    assert [client.is_read for client in clients] == [True, False, False, True]
-    clients[3].sends(REQUEST)  # whoever sends whole requests is served meanwhile
-    await clients[3].answered.wait()
-    assert clients[3].is_read
-    clients[0].sends(REQUEST[400:])
-    assert [client.is_read for client in clients] == [False, True, False, True]
-    await clients[0].answered.wait()
-    assert all(client.is_read for client in clients)
+async def test_in_a_full_budget_large_requests_wait_in_their_sockets_and_small_ones_pass(server):
+    small, first, second, *others = [await connected(server) for _ in range(20)]
+    for client in first, second, *others:
+        client.sends(LARGE)
+    assert not first.unread
+    assert {len(LARGE) - len(each.unread) for each in others} == {ALLOWANCE_BYTES // COPIES}
+    small.sends(REQUEST)
+    await small.answered.wait()
+    for leaving, following in zip((first, second, *others), (second, *others), strict=False):
+        assert following.unread
+        leaving.link.connection_lost(None)
+        following.sends(b"")
+        assert not following.unread
 
 
-async def test_who_leaves_in_the_middle_of_a_request_makes_room(server):
-    one, other = await connected(server), await connected(server)
-    one.sends(struct.pack(">i", 5000) + bytes(1500))
-    other.sends(REQUEST[:2])
-    assert not other.is_read
-    one.link.connection_lost(None)
-    assert other.is_read
-    other.sends(REQUEST[2:])
-    await other.answered.wait()
-
-
-async def test_who_does_not_read_answers_lets_others_go_first(server):
-    one, other = await connected(server), await connected(server)
-    for client in (one, other):
-        client.sends(REQUEST[:550])
-    assert (one.is_read, other.is_read) == (True, False)
-    one.link.pause_writing()
-    assert (one.is_read, other.is_read) == (False, True)
-    other.sends(REQUEST[550:])
-    await other.answered.wait()
-    one.link.resume_writing()
-    assert one.is_read
+async def test_who_waits_for_memory_is_not_late_but_who_holds_it_and_stalls_is(server):
+    stalled, waiting = await connected(server), await connected(server)
+    stalled.link.pause_writing()
+    waiting.sends(LARGE)
+    assert (waiting.is_read, server.gateway.budget.is_crowded) == (False, True)
+    for client in waiting, stalled:
+        client.link.enforce_timeouts(asyncio.get_running_loop().time() + CROWDED_SECONDS + 1, is_crowded=True)
+    assert (waiting.is_closed, stalled.is_closed) == (False, True)
+    stalled.link.connection_lost(None)
+    assert waiting.is_read
 
 
 @pytest.mark.parametrize(("is_crowded", "seconds"), [(False, ARRIVE_SECONDS), (True, CROWDED_SECONDS)])

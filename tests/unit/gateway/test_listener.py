@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from millpond_gateway.shared import listener as module
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.listener import Link, Listener
 
 
@@ -16,7 +17,7 @@ class Echo(Link):
     """Sends back what it receives. After "bye" it closes, and is asked to stop reading and to send more."""
 
     def __init__(self) -> None:
-        super().__init__(unsent_bytes_max=1 << 20)
+        super().__init__(Budget(), unsent_bytes_max=1 << 20)
         self.seen: list[bytes] = []
         self.lost = asyncio.Event()
 
@@ -25,7 +26,7 @@ class Echo(Link):
         self.write(data[:3])
         if data.startswith(b"bye"):
             self.close()
-            self.set_reading(is_wanted=False)
+            self.regulate(0, 0, is_busy=True)
             self.write(b"too late")
 
     def connection_lost(self, exc: Exception | None) -> None:

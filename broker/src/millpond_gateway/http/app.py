@@ -24,7 +24,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
-from millpond_gateway.http.bodies import Body, BodyBudget
+from millpond_gateway.http.bodies import Body
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.events import MEDIA_TYPE, reconnect_response, should_reconnect
 from millpond_gateway.http.gateway import Gateways
@@ -57,7 +57,7 @@ from millpond_gateway.http.routes import (
 )
 from millpond_gateway.http.routes.schemas import METHODS, SchemaRoutes
 from millpond_gateway.http.static_files import StaticFiles
-from millpond_gateway.http.stream_budget import StreamBudget
+from millpond_gateway.shared.budget import Budget
 
 OPERATIONS: Final = (
     *producing.OPERATIONS,
@@ -158,13 +158,13 @@ class _DirectDispatch:
         await answer(scope, receive, send)
 
 
-def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget, bootstrap: str | None) -> ASGIApp:
+def make_app(gateways: Gateways, callers: Callers, budget: Budget, bootstrap: str | None) -> ASGIApp:
     """Return the application. It works for as long as the pool `gateways` is open."""
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
         by_path.setdefault(operation.path, {})[operation.method] = operation
     endpoints = {
-        path: _make_endpoint(gateways, callers, bodies, methods) for path, methods in by_path.items()
+        path: _make_endpoint(gateways, callers, budget, methods) for path, methods in by_path.items()
     }
     routes: list[BaseRoute] = [
         Route(_with_convertors(path), endpoint, methods=list(by_path[path]))
@@ -177,7 +177,7 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget, bootstrap
         if "{" not in path
     }
     description = encode(describe(OPERATIONS))
-    schemas = SchemaRoutes(gateways, callers, bodies, "/schemas").answer
+    schemas = SchemaRoutes(gateways, callers, budget, "/schemas").answer
 
     async def openapi(_request: Request) -> Response:
         return Response(description, media_type="application/json")
@@ -196,7 +196,7 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget, bootstrap
         ],
         exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )
-    app.state.streams = StreamBudget()
+    app.state.budget = budget
     app.state.sign_in = sign_in.Relay(bootstrap)
     return _DirectDispatch(app, direct)
 
@@ -211,7 +211,7 @@ def _with_convertors(path: str) -> str:
 
 
 def _make_endpoint(
-    gateways: Gateways, callers: Callers, bodies: BodyBudget, methods: dict[str, Operation]
+    gateways: Gateways, callers: Callers, budget: Budget, methods: dict[str, Operation]
 ) -> Endpoint:
     """Return the endpoint for one path, which runs the operation for the request's method."""
     paths = {name: _path_type(operation) for name, operation in methods.items()}
@@ -223,7 +223,7 @@ def _make_endpoint(
             callers.check(request)
             path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
             # The credential's connection and the body's memory stay reserved until the handler has returned.
-            with await gateways.of_caller(callers, request) as gateway, Body(bodies) as source:
+            with await gateways.of_caller(callers, request) as gateway, Body(budget) as source:
                 query, body = await parse_request(operation, request, source)
                 call = HttpCall(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:

@@ -22,7 +22,7 @@ from starlette.types import Receive, Scope, Send
 from millpond.errors import ClientClosed, MillpondError, Unauthenticated
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.headers import header_of
-from millpond_gateway.http.stream_budget import StreamBudget, Turn
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, PATIENCE_SECONDS, Budget, Loan, Turn
 
 MEDIA_TYPE: Final = "text/event-stream"
 KEEP_ALIVE: Final = b": nothing new\n"
@@ -30,8 +30,8 @@ KEEP_ALIVE_SECONDS: Final = 15.0
 """An idle stream sends the comment `KEEP_ALIVE` this often, so that no proxy closes it."""
 PIECE_BYTES: Final = 96 << 10
 """The size that a source aims at for the events of one read, and the most that is written at once."""
-PATIENCE_SECONDS: Final = 0.1
-"""How long a stream that has to wait keeps what it has read ahead, unless the budget has room for that."""
+STALLED_SECONDS: Final = 5.0
+"""How long a caller may leave a large event unread while others wait for its memory."""
 ADMISSION_SECONDS: Final = 20.0
 """How long a new stream waits for its first turn."""
 LIFETIME_KEY: Final = "millpond.ends_at"
@@ -149,27 +149,34 @@ class EventStream(Response):
         raise Unauthenticated(reason="the token has expired")
 
     async def _send_unsent(self, send: Send) -> bool:
-        """Send the piece. Returns False if the budget has taken it away, so that the stream has to end."""
+        """Send the piece. Returns False if the stream has to end, to free the memory of that piece."""
         if not self._source.is_behind:
             self._turn.give_back()
         for start in range(0, len(self._unsent), PIECE_BYTES):
             sending = self._start(send(_body(bytes(self._unsent[start : start + PIECE_BYTES]))))
             if await _ends_soon(sending):
                 continue
-            with self._turn.budget.holding(self._unsent):
-                await self._wait_for_slow_caller(sending)
-            if not self._unsent:
+            if not await self._wait_for_slow_caller(sending):
+                self._unsent.clear()
                 return False
         self._unsent.clear()
         return True
 
-    async def _wait_for_slow_caller(self, sending: asyncio.Task[None]) -> None:
-        """Keep what is read ahead only with a turn, and only while no other stream waits for one."""
-        while self._turn.is_held and not self._turn.budget.waiting:
+    async def _wait_for_slow_caller(self, sending: asyncio.Task[None]) -> bool:
+        """Keep what is read ahead only with a turn that nobody waits for. Returns False on giving up."""
+        while self._turn.is_held and not self._turn.is_wanted:
             if await _ends_soon(sending):
-                return
-        await self._drop()
-        await sending
+                return True
+        loan = Loan(self._turn.budget)
+        loan.resize(len(self._unsent))
+        try:
+            await self._drop()
+            while not (await asyncio.wait((sending,), timeout=STALLED_SECONDS))[0]:
+                if loan.size > ALLOWANCE_BYTES and not loan.budget.has_room:
+                    return False
+        finally:
+            loan.resize(0)
+        return True
 
     async def _drop(self) -> None:
         await self._source.drop()
@@ -192,7 +199,7 @@ def _body(data: bytes) -> dict[str, Any]:
     return {"type": "http.response.body", "body": data, "more_body": True}
 
 
-async def first_turn(budget: StreamBudget, stack: AsyncExitStack) -> Turn:
+async def first_turn(budget: Budget, stack: AsyncExitStack) -> Turn:
     """Wait for the turn in which a new stream opens its source. `stack` gives it back. Raises Refusal."""
     turn = Turn(budget)
     stack.callback(turn.give_back)

@@ -11,6 +11,7 @@ from millpond_gateway.kafka.framing import KafkaLink, check_links
 from millpond_gateway.kafka.gateway import Gateway, Options
 from millpond_gateway.kafka.heartbeats import Heartbeats
 from millpond_gateway.kafka.peers import Peers, peer_at
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.jwts import Jwts
 from millpond_gateway.shared.listener import Listener
@@ -31,6 +32,7 @@ class KafkaGateway:
         bootstrap: str | None,
         options: Options,
         address: tuple[str, int],
+        budget: Budget,
         *,
         is_advertised: bool = True,
         certificate: str | None = None,
@@ -40,9 +42,7 @@ class KafkaGateway:
         self._options = options
         self._clusters: Final = Pool(partial(Cluster, bootstrap, options.delivery_s), options.credentials_max)
         self._peers: Final = Peers(peer_at(*address, options.rack), is_advertised=is_advertised)
-        self.gateway: Final = Gateway(
-            options, self._clusters, self._peers, self._clusters.background, Jwts(bootstrap)
-        )
+        self.gateway: Final = Gateway(options, self._clusters, self._peers, Jwts(bootstrap), budget)
         self._listener: Final = Listener(
             partial(KafkaLink, self.gateway), certificate, key, "--kafka-certificate"
         )

@@ -70,8 +70,8 @@ class Connection:
         """The size of all unanswered requests."""
         self._arrived = 0
         """The bytes received so far of a partial request."""
-        self._is_in_line = False
-        """Whether this connection's partial request is registered with the gateway's `Backlog`."""
+        self._missing = 0
+        """The bytes that it still lacks."""
         self._is_stalled = False
         self._is_lost = False
         self._has_failed = False
@@ -96,15 +96,15 @@ class Connection:
         """Queue a complete request."""
         self._frames.append(frame)
         self._caller.received_requests += 1
-        self._count_bytes(len(frame))
+        self._bytes += len(frame)
+        self._arrived = self._missing = 0
         self._pause_or_resume_reading()
         self._changed.set()
 
-    def set_partial_bytes(self, size: int) -> None:
-        """Record that this many bytes of an incomplete request have arrived."""
-        more = size - self._arrived
+    def set_partial_bytes(self, size: int, missing: int = 0) -> None:
+        """Record how many bytes of an incomplete request have arrived, and how many are missing."""
         self._arrived = size
-        self._caller.gateway.backlog.add(more)
+        self._missing = missing
         self._pause_or_resume_reading()
 
     def set_stalled(self, *, is_stalled: bool) -> None:
@@ -132,7 +132,8 @@ class Connection:
             self._ending.cancel()
         for task in self._tasks:
             task.cancel()
-        self._count_bytes(-self._bytes)
+        self._bytes = 0
+        self._pause_or_resume_reading()
         self._caller.gateway.large.release(sum(pending.large_items for pending in self._pending_answers))
         self._pending_answers.clear()
         self._caller.close()
@@ -153,11 +154,6 @@ class Connection:
         """Whether the client has to sign in before anything else is served."""
         return self._caller.must_authenticate
 
-    def _count_bytes(self, size: int) -> None:
-        """Add to the bytes of unanswered requests, for this client and for the gateway's backlog."""
-        self._bytes += size
-        self._caller.gateway.backlog.add(size)
-
     # --- requests -----------------------------------------------------------------------------------------
 
     @property
@@ -170,20 +166,9 @@ class Connection:
 
     def _pause_or_resume_reading(self) -> None:
         """Pause or resume reading, so that requests arrive no faster than they are handled."""
-        if self._is_lost:
-            return
         is_busy = self._is_stalled or len(self._frames) > UNANSWERED_MAX or self._bytes > UNANSWERED_BYTES_MAX
-        backlog = self._caller.gateway.backlog
-        is_arriving = self._arrived > 0 and not is_busy
-        if is_arriving is not self._is_in_line:
-            self._is_in_line = is_arriving
-            (backlog.add_partial if is_arriving else backlog.remove_partial)(self._pause_or_resume_reading)
-        has_to_wait = bool(self._bytes or self._arrived) and not backlog.has_room_for(
-            self._pause_or_resume_reading
-        )
-        if has_to_wait:
-            backlog.call_when_room(self._pause_or_resume_reading)
-        self._link.set_reading(is_wanted=not (is_busy or has_to_wait))
+        unsent = self._link.unsent_bytes if self._is_stalled else 0
+        self._link.regulate(self._bytes + self._arrived, self._missing, unsent, is_busy=is_busy)
 
     async def _process_requests(self) -> None:
         """Start the queued requests in order, whenever there is room for another."""
@@ -265,7 +250,8 @@ class Connection:
             request, items = await self._caller.gateway.large.admit(partial(read, ITEMS_MAX))
             pending.large_items = items
         pending.size += items * ITEM_BYTES
-        self._count_bytes(items * ITEM_BYTES)
+        self._bytes += items * ITEM_BYTES
+        self._pause_or_resume_reading()
         return request
 
     async def _finish_deferred(
@@ -318,7 +304,7 @@ class Connection:
         answers = self._pending_answers
         while answers and answers[0].is_done:
             first = answers.popleft()
-            self._count_bytes(-first.size)
+            self._bytes -= first.size
             self._caller.gateway.large.release(first.large_items)
             if first.data:
                 self._link.write(first.data)

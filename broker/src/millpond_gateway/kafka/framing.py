@@ -15,14 +15,13 @@ from millpond_gateway.kafka.apis import APIS
 from millpond_gateway.kafka.calls import Caller
 from millpond_gateway.kafka.connection import Connection
 from millpond_gateway.kafka.gateway import Gateway
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, CROWDED_SECONDS
 from millpond_gateway.shared.listener import Link
 
 ARRIVE_SECONDS: Final = 60.0
 """How long a request may take to arrive, once the requests before it are answered. Kafka's clients do not
 wait longer than this for an answer anyway.
 """
-CROWDED_SECONDS: Final = 20.0
-"""Replaces ARRIVE_SECONDS while the gateway's backlog is full, and other connections have to wait."""
 IDLE_SECONDS: Final = 600.0
 """A connection is closed after this long without a request. Kafka does the same, so clients reconnect."""
 STALLED_SECONDS: Final = 60.0
@@ -33,15 +32,13 @@ REQUEST_BYTES_MAX: Final = 16 << 20
 """The largest request that is read."""
 UNAUTHENTICATED_BYTES_MAX: Final = 512 << 10
 """The largest request of a client that still has to authenticate, as in Kafka."""
-UNSENT_BYTES_MAX: Final = 1 << 20
-"""With more than this in its write buffer, a client counts as stalled."""
 
 
 class KafkaLink(Link):
     """The socket of a Kafka client."""
 
     def __init__(self, gateway: Gateway) -> None:
-        super().__init__(UNSENT_BYTES_MAX)
+        super().__init__(gateway.budget, ALLOWANCE_BYTES)
         self._gateway = gateway
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None
@@ -86,7 +83,7 @@ class KafkaLink(Link):
         if len(self._partial) >= self._needed_bytes:
             self._split_requests(self._connection, memoryview(self._partial))
         else:
-            self._connection.set_partial_bytes(len(self._partial))
+            self._connection.set_partial_bytes(len(self._partial), self._needed_bytes - len(self._partial))
 
     def _split_requests(self, connection: Connection, data: bytes | memoryview) -> None:
         """Pass on the complete requests in `data`, and keep the rest."""
@@ -107,7 +104,8 @@ class KafkaLink(Link):
         if self._partial or at < len(data):
             self._partial = bytearray(data[at:])
             self._partial_since = self._received_at
-            connection.set_partial_bytes(len(self._partial))
+            missing = self._needed_bytes - len(self._partial) if self._partial else 0
+            connection.set_partial_bytes(len(self._partial), missing)
 
     def pause_writing(self) -> None:
         self._stalled_at = self._loop.time()
@@ -128,16 +126,17 @@ class KafkaLink(Link):
     def enforce_timeouts(self, now: float, *, is_crowded: bool) -> None:
         """Close the link if its client is idle, does not read, or does not finish a request in time.
 
-        `is_crowded`: other clients are waiting for room in the backlog.
+        `is_crowded`: other clients are waiting for memory.
         """
         if self._connection is None:
             return
         if self._stalled_at is not None:
             self._partial_since = now  # the gateway does not read from a stalled client
-            if now > self._stalled_at + STALLED_SECONDS:
-                self._connection.end(f"it has not read its answers for {STALLED_SECONDS:g} s")
+            limit_s = CROWDED_SECONDS if is_crowded else STALLED_SECONDS
+            if now > self._stalled_at + limit_s:
+                self._connection.end(f"it has not read its answers for {limit_s:g} s")
                 self.abort()
-        elif not self._connection.is_idle:
+        elif not (self._connection.is_idle and self.is_reading):
             self._received_at = self._partial_since = now  # the client is waiting for the gateway
         elif self._partial and now > self._partial_since + (
             CROWDED_SECONDS if is_crowded else ARRIVE_SECONDS
@@ -152,6 +151,6 @@ async def check_links(gateway: Gateway, links: Collection[KafkaLink]) -> None:
     while True:
         await asyncio.sleep(POLL_SECONDS)
         now = asyncio.get_running_loop().time()
-        is_crowded = gateway.backlog.is_full  # read before closing a link makes room
+        is_crowded = gateway.budget.is_crowded  # read before closing a link makes room
         for link in list(links):
             link.enforce_timeouts(now, is_crowded=is_crowded)

@@ -11,6 +11,7 @@ from typing import Final, Self
 from millpond_gateway.mqtt.framing import MqttLink
 from millpond_gateway.mqtt.queues import WorkQueues
 from millpond_gateway.mqtt.session_pools import Options, SessionPools
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
 
@@ -26,6 +27,7 @@ class MqttGateway:
         bootstrap: str | None,
         delivery_s: float,
         options: Options,
+        budget: Budget,
         *,
         certificate: str | None = None,
         key: str | None = None,
@@ -37,7 +39,7 @@ class MqttGateway:
             options,
         )
         self._listener: Final = Listener(
-            partial(MqttLink, self._pools, origins), certificate, key, "--mqtt-certificate"
+            partial(MqttLink, self._pools, budget, origins), certificate, key, "--mqtt-certificate"
         )
         self._stopping = asyncio.Event()
 

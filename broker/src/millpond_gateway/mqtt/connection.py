@@ -58,6 +58,7 @@ from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 from millpond_gateway.mqtt.sessions.session import MqttSession
 from millpond_gateway.mqtt.sessions.table import now_ms
 from millpond_gateway.mqtt.sessions.writer import Writer
+from millpond_gateway.shared.budget import CROWDED_SECONDS
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Link
 
@@ -163,8 +164,8 @@ class Connection:
         self._is_stalled = False
         """Whether the socket's write buffer is full, because the client does not read."""
         self._stalled_at = 0.0
-        self._is_read = True
-        """Whether the gateway reads from the client. False while reading is paused."""
+        self._between_packets_at = self.heard_at
+        """When the gateway last was not waiting for the rest of a packet."""
         self._unsent: list[bytes] = []
         """The packets for the next flush."""
         self._room: list[asyncio.Future[None]] = []
@@ -219,6 +220,7 @@ class Connection:
         self.heard_at = self._loop.time()
         try:
             for index, packet in enumerate(self._reader.feed(data)):
+                self._between_packets_at = self.heard_at
                 if self._backlog is not None:
                     self._backlog.append(packet)
                 elif index >= YIELD_PACKETS or not self._try_handle_now(packet):
@@ -236,16 +238,16 @@ class Connection:
 
     def _pause_or_resume_reading(self) -> None:
         """Pause or resume reading, so that packets arrive no faster than they are handled."""
+        backlog = self._backlog or ()
+        backlog_bytes = _payload_bytes(backlog) if backlog else 0
         is_busy = (
-            len(self._backlog or ()) > BACKLOG_MAX
+            len(backlog) > BACKLOG_MAX
             or len(self._storing) > RECEIVE_MAX
-            or self._storing_bytes > STORING_BYTES_MAX
+            or max(self._storing_bytes, backlog_bytes) > STORING_BYTES_MAX
             or self._is_stalled
-            or (self._backlog is not None and _payload_bytes(self._backlog) > STORING_BYTES_MAX)
         )
-        if is_busy is self._is_read:
-            self._is_read = not is_busy
-            self._link.set_reading(is_wanted=self._is_read)
+        arrived, missing = (0, 0) if self.is_ended or self._is_input_over else self._reader.partial
+        self._link.regulate(self._storing_bytes + backlog_bytes + arrived, missing, is_busy=is_busy)
 
     def _start_backlog(self, packet: Packet | Malformed) -> None:
         """Start a backlog with this packet, and a task that handles the backlog in order."""
@@ -287,8 +289,7 @@ class Connection:
             self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
         elif self._is_input_over:
             self._close()
-        elif not self.is_ended:
-            self._pause_or_resume_reading()
+        self._pause_or_resume_reading()
 
     def send(self, packet: Packet) -> None:
         """Encode a packet, and queue it for the next flush."""
@@ -318,12 +319,16 @@ class Connection:
 
     def enforce_timeouts(self, now: float) -> None:
         """End the connection if its keep-alive has run out, or the client has been stalled for too long."""
+        if not (self._link.is_reading and any(self._reader.partial)):
+            self._between_packets_at = now
         if self._is_stalled:
             if now > self._stalled_at + STALLED_SECONDS:
                 self._link.abort()
                 self._leave()
-        elif not self._is_read:
+        elif not self._link.is_reading:
             self.heard_at = now  # reading is paused, so the client may not be silent at all
+        elif self._link.keeps_others_waiting and now > self._between_packets_at + CROWDED_SECONDS:
+            self.end(Answer(ReasonCode.SERVER_BUSY, "the packet did not arrive in time"))
         elif self.session.is_silent(self.heard_at, now):
             self.end(Answer(ReasonCode.KEEP_ALIVE_TIMEOUT))  # [MQTT-3.1.2-22]
 
@@ -397,6 +402,7 @@ class Connection:
             return
         self.is_ended = True
         self._late.cancel()
+        self._pause_or_resume_reading()  # gives back the memory of an incomplete packet
         self._wake_senders()
         if self._pool is not None:
             self._pool.on_client_left(self, is_clean=self._is_clean)
@@ -634,8 +640,7 @@ class Connection:
         self._is_storing = False
         if self._rejection is not None:
             self._end_after_rejection(self._rejection)
-        if not self.is_ended:
-            self._pause_or_resume_reading()
+        self._pause_or_resume_reading()
 
     def _end_after_rejection(self, answer: Answer) -> None:
         """End the connection, after a pause if the client has yet to release stored messages with QoS 2."""

@@ -14,6 +14,7 @@ from typing import Final
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.session_pools import SessionPools
 from millpond_gateway.mqtt.websocket import WebSocket
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.listener import Link
 
 UNSENT_BYTES_MAX: Final = 256 << 10
@@ -23,9 +24,9 @@ UNSENT_BYTES_MAX: Final = 256 << 10
 class MqttLink(Link):
     """The socket of an MQTT client."""
 
-    def __init__(self, pools: SessionPools, origins: Collection[str] | None) -> None:
+    def __init__(self, pools: SessionPools, budget: Budget, origins: Collection[str] | None) -> None:
         """`origins`: the hosts whose pages may open a WebSocket; None for all."""
-        super().__init__(UNSENT_BYTES_MAX)
+        super().__init__(budget, UNSENT_BYTES_MAX)
         self._pools = pools
         self._origins = origins
         self._websocket: WebSocket | None = None

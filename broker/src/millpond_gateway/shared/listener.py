@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Generic, TypeVar, cast
 
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, Budget, Loan
 from millpond_gateway.shared.certificate import load_tls_context, reloading_certificate
 from millpond_gateway.shared.platforms import QUICK_ACK, raise_descriptor_limit
 
@@ -25,19 +26,30 @@ QUICK_ACK_BYTES: Final = 1024
 """After a read of fewer bytes than this, the TCP acknowledgement is sent at once. Many clients send a frame
 only when their previous frame is acknowledged, and Linux would delay that acknowledgement by 40 ms.
 """
+READ_BYTES_MAX: Final = 256 << 10
+"""The most that is read from a socket at a time."""
+COPIES: Final = 4
+"""How often a client's bytes are in memory on their way to a broker: as a frame, decoded, as a batch, and in
+the request that carries it.
+"""
 UNREAD_BYTES_MAX: Final = 8 << 20
 """The most that `receive_unread` reads: more than a socket's buffer holds."""
 
 
-class Link(asyncio.Protocol):
+class Link(asyncio.BufferedProtocol):
     """The socket of one client, with flow control and a lingering close. Subclasses implement `received`."""
 
-    def __init__(self, unsent_bytes_max: int) -> None:
+    def __init__(self, budget: Budget, unsent_bytes_max: int) -> None:
         """With more than `unsent_bytes_max` in the write buffer, asyncio calls `pause_writing`."""
         self._unsent_bytes_max = unsent_bytes_max
         self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
-        self._is_reading = True
+        self._loan = Loan(budget, self._on_granted)
+        self._held_bytes = 0
+        """The part of the loan that is in use. The rest is for the frame that is arriving."""
+        self.read_buffer = memoryview(b"")
+        """The listener's buffer, which all its links share."""
+        self.is_reading = True
         self._is_closing = False
         self.open_links: set[Link] = set()
         """The listener's set of links, which has this one for as long as it is connected."""
@@ -52,7 +64,17 @@ class Link(asyncio.Protocol):
         self.open_links.discard(self)
         self._transport = None
 
+    def get_buffer(self, sizehint: int) -> memoryview:
+        if self._loan.budget.has_room or self._is_closing:
+            return self.read_buffer
+        unused = max(self._loan.size, ALLOWANCE_BYTES) - self._held_bytes
+        return self.read_buffer[: max(unused // COPIES, 1)]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(bytes(self.read_buffer[:nbytes]))
+
     def data_received(self, data: bytes) -> None:
+        """Handle bytes from the socket."""
         if self._transport is None or self._is_closing:
             return
         if QUICK_ACK is not None and self._socket is not None and len(data) < QUICK_ACK_BYTES:
@@ -78,10 +100,9 @@ class Link(asyncio.Protocol):
         if self._transport is None or self.is_encrypted:
             return
         descriptor = self._transport.get_extra_info("socket").fileno()
-        size = 1 << 18
         with suppress(OSError):  # nothing more has arrived, or the connection was reset after that
-            for _ in range(UNREAD_BYTES_MAX // size):
-                if self._is_closing or not (data := os.read(descriptor, size)):
+            for _ in range(UNREAD_BYTES_MAX // READ_BYTES_MAX):
+                if self._is_closing or not (data := os.read(descriptor, READ_BYTES_MAX)):
                     break
                 self.received(data)
 
@@ -101,7 +122,7 @@ class Link(asyncio.Protocol):
         """
         if self._transport is None or not self.is_open:
             return
-        self.set_reading(is_wanted=True)
+        self._set_reading(is_wanted=True)
         self._is_closing = True
         if self._transport.can_write_eof():
             with suppress(OSError):  # the client has gone, which the transport has not noticed yet
@@ -113,11 +134,35 @@ class Link(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def set_reading(self, *, is_wanted: bool) -> None:
+    def regulate(self, received: int, missing: int, unsent: int = 0, *, is_busy: bool) -> None:
+        """Account for the client's memory, and read on only if it may take more. The last call has zeros.
+
+        received: the bytes of frames that are incomplete or not handled yet.
+        missing: what the incomplete frame lacks. In a full budget, it is borrowed in one piece.
+        unsent: the bytes of responses that the client has not taken.
+        is_busy: the connection wants no more frames for now.
+        """
+        loan = self._loan
+        held = self._held_bytes = COPIES * received + unsent
+        whole = held + COPIES * missing
+        has_room = loan.budget.has_room
+        must_borrow = missing > 0 and not (is_busy or has_room)
+        loan.resize(max(held, min(loan.size, whole)), wanted=whole if must_borrow else 0)
+        self._set_reading(is_wanted=not is_busy and (has_room or held < max(loan.size, ALLOWANCE_BYTES)))
+
+    def _on_granted(self) -> None:
+        self._set_reading(is_wanted=True)
+
+    @property
+    def keeps_others_waiting(self) -> bool:
+        """Whether the link holds more than its allowance, while others wait for memory."""
+        return self._loan.size > ALLOWANCE_BYTES and self._loan.budget.is_crowded
+
+    def _set_reading(self, *, is_wanted: bool) -> None:
         """Pause or resume reading. A link that is closing always reads."""
-        if is_wanted is self._is_reading or self._transport is None or not self.is_open:
+        if is_wanted is self.is_reading or self._transport is None or not self.is_open:
             return
-        self._is_reading = is_wanted
+        self.is_reading = is_wanted
         if is_wanted:
             self._transport.resume_reading()
         else:
@@ -142,6 +187,7 @@ class Listener(Generic[L]):
         """
         self._link = link
         self.links: Final[set[L]] = set()
+        self._read_buffer = memoryview(bytearray(READ_BYTES_MAX))
         self._files = [file for file in (certificate, key) if file is not None]
         self._tls = load_tls_context(self._files, option)
         raise_descriptor_limit()
@@ -165,6 +211,7 @@ class Listener(Generic[L]):
     def _create_link(self) -> L:
         link = self._link()
         link.open_links = cast("set[Link]", self.links)
+        link.read_buffer = self._read_buffer
         return link
 
     def abort_all(self) -> None:

@@ -34,6 +34,7 @@ from millpond_gateway.mqtt.packets.codec import Reader, encode
 from millpond_gateway.mqtt.queue_port import Answer
 from millpond_gateway.mqtt.session_pools import Options
 from millpond_gateway.mqtt.sessions.session import MqttSession
+from millpond_gateway.shared.budget import CROWDED_SECONDS
 from millpond_gateway.shared.tasks import Background
 
 V3, V5 = Version.V3_1_1, Version.V5_0
@@ -46,6 +47,8 @@ class Link:
     """Where a connection writes to."""
 
     unsent_bytes = 0
+    is_reading = True
+    keeps_others_waiting = False
 
     def __init__(self) -> None:
         self.written = b""
@@ -59,8 +62,9 @@ class Link:
 
     abort = close
 
-    def set_reading(self, *, is_wanted: bool) -> None:
-        self.is_read = is_wanted
+    def regulate(self, received: int, missing: int, *, is_busy: bool) -> None:
+        self.is_reading = not is_busy
+        self.held = received, missing
 
 
 def connected(link: Link, background: Background, version: Version, publish, options: Options) -> Connection:
@@ -191,6 +195,36 @@ async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnecte
     before = loop.time()
     client.set_stalled(is_stalled=True)
     client.enforce_timeouts(before)
-    assert (link.is_read, client.is_ended) == (False, False)
+    assert (link.is_reading, client.is_ended) == (False, False)
     client.enforce_timeouts(loop.time() + STALLED_SECONDS + 1)
     assert link.is_closed.is_set()
+
+
+async def test_a_packet_counts_from_its_first_byte_until_it_is_stored():
+    async with Background() as background:
+        link = Link()
+        client = connected(link, background, V3, store_unless_forbidden, Options())
+        packet = encode(Publish("t", bytes(5000), 1, packet_id=1), V3)
+        client.received(packet[:100])
+        assert link.held == (100, len(packet) - 100)
+        client.received(packet[100:] + packet[:100])
+        assert link.held[0] >= 5100
+        client.lost()
+    assert link.held == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("is_crowded", "is_reading", "is_ended"), [(True, True, True), (False, True, False), (True, False, False)]
+)
+async def test_an_unfinished_packet_ends_its_connection_only_if_others_wait_for_the_client(
+    is_crowded, is_reading, is_ended
+):
+    async with Background() as background:
+        link = Link()
+        client = connected(link, background, V3, store_unless_forbidden, Options())
+        client.session.keep_alive_s = 0
+        client.received(encode(Publish("t", bytes(5000), 1, packet_id=1), V3)[:100])
+        link.keeps_others_waiting, link.is_reading = is_crowded, is_reading
+        client.enforce_timeouts(client.heard_at + CROWDED_SECONDS + 1)
+        assert client.is_ended is is_ended
+        client.lost()

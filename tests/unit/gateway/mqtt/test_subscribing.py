@@ -59,7 +59,7 @@ class Client:
         for packet in self._reader.feed(data):
             (self.messages if isinstance(packet, Publish) else self._answers).put_nowait(packet)
 
-    def set_reading(self, *, is_wanted: bool) -> None: ...
+    def regulate(self, *_: int, is_busy: bool) -> None: ...
 
     def send(self, packet: Packet) -> None:
         self.connection.received(encode(packet, V5))

@@ -110,7 +110,7 @@ async def stream_output(gateway: Gateway, call: HttpCall) -> Response:
     async with AsyncExitStack() as stack:
         stack.enter_context(gateway.readers.count_reader())
         source = _OutputSource(await tasks_of(gateway, call), call.path.job, last_id or call.query.after)
-        turn = await first_turn(call.request.app.state.streams, stack)
+        turn = await first_turn(call.request.app.state.budget, stack)
         first_events = await source.read()  # so a wrong job, cursor or right gets its status
         if call.request.method == "HEAD":
             return Response(media_type=MEDIA_TYPE)

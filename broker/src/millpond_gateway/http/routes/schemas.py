@@ -29,11 +29,12 @@ from millpond.errors import (
     SchemaProtected,
     UnknownSchema,
 )
-from millpond_gateway.http.bodies import Body, BodyBudget
+from millpond_gateway.http.bodies import Body
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.origin_checks import Callers, add_challenges
 from millpond_gateway.http.requests import parameters_of, parse_json
+from millpond_gateway.shared.budget import Budget
 
 if TYPE_CHECKING:
     from millpond.admin import Admin
@@ -100,11 +101,11 @@ class Refused(Exception):
 class SchemaRoutes:
     """Serves the schema registry's API below the path `prefix`."""
 
-    def __init__(self, gateways: Gateways, callers: Callers, bodies: BodyBudget, prefix: str = "") -> None:
+    def __init__(self, gateways: Gateways, callers: Callers, budget: Budget, prefix: str = "") -> None:
         self._gateways = gateways
         self._callers = callers
         self._prefix = prefix
-        self._bodies = bodies
+        self._budget = budget
 
     async def answer(self, request: Request) -> Response:
         """Answer one request of the registry's API."""
@@ -119,7 +120,7 @@ class SchemaRoutes:
                 raise Refused(404, "there is no such path")
             with (
                 await self._gateways.of_caller(self._callers, request) as gateway,
-                Body(self._bodies) as source,
+                Body(self._budget) as source,
             ):
                 body = await _parse_body(request, source)
                 asked = _RegistryRequest((await gateway.cluster.client()).admin, request, body)
@@ -135,9 +136,9 @@ class SchemaRoutes:
         return Response(encode(answer), media_type=MEDIA_TYPE)
 
 
-def make_schema_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> Starlette:
+def make_schema_app(gateways: Gateways, callers: Callers, budget: Budget) -> Starlette:
     """Return an application that has nothing but the registry, at the paths that Confluent's has."""
-    answer = SchemaRoutes(gateways, callers, bodies).answer
+    answer = SchemaRoutes(gateways, callers, budget).answer
     return Starlette(routes=[Route("/{rest:path}", answer, methods=METHODS)])
 
 

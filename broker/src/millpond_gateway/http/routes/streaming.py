@@ -196,7 +196,7 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
         stack.enter_context(gateway.readers.count_reader())
         topic = await find_topic(client, call.path.topic)
         is_unrelated = carrier_into(topic, before.topic_mark).is_unrelated
-        turn = await first_turn(call.request.app.state.streams, stack)
+        turn = await first_turn(call.request.app.state.budget, stack)
         source = _TopicSource(gateway, client, topic, wanted)
         stack.push_async_callback(source.drop)
         if is_unrelated:

@@ -1,6 +1,6 @@
 """Fetch: returns the records of the partitions that a client asks for.
 
-A client's next request mostly asks for the records that follow, so the gateway reads ahead for each client.
+A client's next request mostly asks for the records that follow, so `read_ahead` fetches them early.
 
 A client that names an outdated leader epoch gets no records, as with Kafka. It then asks where its own epoch
 ends, and so learns whether the new leader has lost records that it has already read (rule 3).
@@ -15,7 +15,7 @@ consumer's position.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -32,11 +32,10 @@ from millpond.gateways import (
     Question,
     Read,
     ask_offsets,
-    batch_reader,
     declared_body_bytes,
     view_of,
 )
-from millpond_gateway.kafka.calls import Caller, KafkaCall
+from millpond_gateway.kafka.calls import KafkaCall
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
 from millpond_gateway.kafka.handlers.fetch_sessions import (
     KafkaFetchSession,
@@ -46,14 +45,13 @@ from millpond_gateway.kafka.handlers.fetch_sessions import (
     requested_partitions,
 )
 from millpond_gateway.kafka.handlers.metadata import TopicIds, replica_gateways
+from millpond_gateway.kafka.handlers.read_ahead import ReadAhead
 from millpond_gateway.kafka.large import LargeWork, TimeSlice
 from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.records import is_large
 
-BUFFER_BYTES: Final = 4 << 20
-"""How much is read ahead for one client."""
 WAIT_SECONDS_MAX: Final = 30.0
 """The longest time that a client can ask to wait for."""
 ANSWER_BYTES_MAX: Final = 16 << 20
@@ -76,29 +74,6 @@ ZSTD_VERSION: Final = 10
 """The first version of Fetch whose clients know zstd. Older clients get LZ4 instead."""
 NO_EPOCH: Final = -1
 NO_REPLICA: Final = -1
-
-
-class ClientReaders:
-    """One client's batch readers, one for each isolation level that it uses."""
-
-    def __init__(self, caller: Caller) -> None:
-        self._caller = caller
-        self._readers: dict[bool, BatchReader] = {}
-        caller.on_leaving(self._close_readers)
-
-    def reader(self, client: millpond.Client, *, is_uncommitted: bool, rack: str) -> BatchReader:
-        """Return the reader for an isolation level, and create it on first use. The reader keeps the `rack`
-        of that first use, since a client does not change its rack.
-        """
-        if is_uncommitted not in self._readers:
-            self._readers[is_uncommitted] = batch_reader(
-                client, buffer_bytes=BUFFER_BYTES, is_uncommitted=is_uncommitted, is_as_stored=True, rack=rack
-            )
-        return self._readers[is_uncommitted]
-
-    def _close_readers(self) -> None:
-        for reader in self._readers.values():
-            self._caller.gateway.background.start(reader.close(), "kafka-reader")
 
 
 class _Conversion:
@@ -146,9 +121,6 @@ async def fetch(call: KafkaCall) -> Any:
         return types.error_response(error.code)
     partitions = requested_partitions(request.topics) if session is None else session.partitions
     client = await call.caller.cluster.client()
-    reader = call.caller.part(ClientReaders).reader(
-        client, is_uncommitted=request.isolation_level == UNCOMMITTED, rack=_rack_to_read_from(call)
-    )
     names = call.gateway.part(TopicIds).of(client) if call.version >= IDS_VERSION else None
     keys = {
         place: TopicPartition(name, place.partition)
@@ -177,10 +149,7 @@ async def fetch(call: KafkaCall) -> Any:
     if nearer or any(_fence(client, key, epoch, []) for key, epoch in epochs.items()):
         wait_s = 0.0
     if wanted:
-        bytes_max = min(request.max_bytes, ANSWER_BYTES_MAX)
-        found |= await reader.read(
-            wanted, bytes_min=request.min_bytes, bytes_max=bytes_max, wait_s=wait_s, epochs=epochs
-        )
+        found |= await _read(call, client, wanted, epochs, wait_s)
     for key, epoch in epochs.items():
         if (refusal := _fence(client, key, epoch, found[key].batches)) is not None:
             found[key] = Read([], -1, -1, refusal)
@@ -208,6 +177,46 @@ async def fetch(call: KafkaCall) -> Any:
             for topic, parts in topics.items()
         ),
     )
+
+
+async def _read(
+    call: KafkaCall,
+    client: millpond.Client,
+    wanted: Mapping[TopicPartition, tuple[int, int]],
+    epochs: Mapping[TopicPartition, int],
+    wait_s: float,
+) -> dict[TopicPartition, Read]:
+    """Read the partitions, each from its offset and up to its limit in bytes, as the budget allows."""
+    request = call.request
+    is_uncommitted = request.isolation_level == UNCOMMITTED
+    ahead = call.caller.part(ReadAhead)
+
+    def has_more(found: Mapping[TopicPartition, Read]) -> bool:
+        for key, read in found.items():
+            stable_end, end = _ends_of(read)
+            next_offset = read.batches[-1].header.next_offset if read.batches else wanted[key][0]
+            if read.error is None and read.log_start <= next_offset < (end if is_uncommitted else stable_end):
+                return True
+        return False
+
+    def read_from(reader: BatchReader, left_s: float) -> Awaitable[dict[TopicPartition, Read]]:
+        bytes_max = min(request.max_bytes, ANSWER_BYTES_MAX)
+        return reader.read(
+            wanted, bytes_min=request.min_bytes, bytes_max=bytes_max, wait_s=left_s, epochs=epochs
+        )
+
+    nothing = dict.fromkeys(wanted, Read([], -1, -1))
+    if ahead.is_behind is None:  # even the smallest buffer would get a whole batch, so ask first
+        await _add_unknown_ends(client, nothing)
+        ahead.is_behind = has_more(nothing)
+    found = await ahead.read(
+        client, read_from, wait_s=wait_s, is_uncommitted=is_uncommitted, rack=_rack_to_read_from(call)
+    )
+    if found is None:
+        return nothing
+    size = sum(len(batch.data) for read in found.values() for batch in read.batches)
+    ahead.record_response(size, has_more=has_more(found))
+    return found
 
 
 def _rack_of_client(call: KafkaCall) -> str:

@@ -110,6 +110,12 @@ class Reader:
         self._needed = 0
         """How many bytes `_rest` must have before it can be a whole packet."""
 
+    @property
+    def partial(self) -> tuple[int, int]:
+        """How many bytes of an incomplete packet have arrived, and how many it lacks at least."""
+        arrived = len(self._rest)
+        return arrived, max(self._needed - arrived, 1) if arrived else 0
+
     def feed(self, data: bytes) -> Iterator[Packet]:
         """Yield the packets that this data completes. Exhaust the iterator before the next call.
 

@@ -1,0 +1,168 @@
+"""The memory that all clients of a gateway process share, whatever their protocol.
+
+A client borrows before the gateway reads for it: with a `Loan` for what it sends, and with a `Turn` for what
+is read ahead from the brokers. A loan within `ALLOWANCE_BYTES` never waits, so small clients always pass.
+
+Whoever holds more must give it back soon while others wait. Each protocol enforces that: it drops what can be
+read again, and disconnects a client that neither sends the rest of its request nor takes its response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+BUDGET_BYTES: Final = 256 << 20
+"""The limit for all loans. With it, a gateway stays within the memory limits of the Helm chart."""
+ALLOWANCE_BYTES: Final = 128 << 10
+TURN_BYTES: Final = 8 << 20
+"""What one reader counts for while it reads ahead: its buffer, and a large batch with its records."""
+TURN_SECONDS: Final = 1.0
+"""How long a reader keeps its turn while others wait."""
+PATIENCE_SECONDS: Final = 0.1
+"""How long a reader keeps its turn while others wait, and its client takes nothing."""
+CROWDED_SECONDS: Final = 20.0
+"""How long a client may take to send a request or to take a response, while others wait for its memory."""
+
+
+class Budget:
+    """Grants loans in the order of the requests for them."""
+
+    def __init__(self, limit_bytes: int = BUDGET_BYTES) -> None:
+        self._limit_bytes = limit_bytes
+        self.lent_bytes = 0
+        """The sum of all loans that exceed the allowance."""
+        self._line: OrderedDict[Loan, int] = OrderedDict()
+        """The loans that wait, each with the size that it has asked for."""
+        self._line_bytes = 0
+        """The part of `lent_bytes` that belongs to the loans in `_line`."""
+        self.turns: Final = asyncio.Semaphore(limit_bytes // 2 // TURN_BYTES)
+        """Readers get at most half of the budget, so that a writer never waits behind all of them."""
+        self.waiting_readers = 0
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether a loan waits."""
+        return bool(self._line)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether memory is left that nobody waits for."""
+        return self.lent_bytes < self._limit_bytes and not self._line
+
+    def update(self, loan: Loan, size: int, wanted: int, *, is_urgent: bool) -> None:
+        """Carry out `Loan.resize`, and grant the loans that fit afterwards."""
+        if wanted <= max(size, ALLOWANCE_BYTES):
+            self._settle(loan, max(size, wanted))
+        else:
+            self._line_bytes += _counted(size) - (_counted(loan.size) if loan in self._line else 0)
+            self._set_size(loan, size)
+            self._line[loan] = wanted
+            if is_urgent:
+                self._line.move_to_end(loan, last=False)
+        self._grant()
+
+    def _set_size(self, loan: Loan, size: int) -> None:
+        self.lent_bytes += _counted(size) - _counted(loan.size)
+        loan.size = size
+
+    def _settle(self, loan: Loan, size: int) -> None:
+        """Give a loan this size, and take it out of the line."""
+        if self._line.pop(loan, None) is not None:
+            self._line_bytes -= _counted(loan.size)
+        self._set_size(loan, size)
+
+    def _grant(self) -> None:
+        while self._line:
+            loan, size = next(iter(self._line.items()))
+            fits = self.lent_bytes + size - _counted(loan.size) <= self._limit_bytes
+            # If all borrowers wait for more, none would ever give back. So the first may exceed the limit.
+            if not fits and self.lent_bytes > self._line_bytes:
+                return
+            self._settle(loan, size)
+            loan.on_granted()
+
+
+def _counted(size: int) -> int:
+    return size if size > ALLOWANCE_BYTES else 0
+
+
+class Loan:
+    """The memory of one connection, request or reader."""
+
+    def __init__(self, budget: Budget, on_granted: Callable[[], None] = lambda: None) -> None:
+        self.budget: Final = budget
+        self.on_granted = on_granted
+        self.size = 0
+
+    def resize(self, size: int, *, wanted: int = 0, is_urgent: bool = False) -> None:
+        """Hold `size` bytes from now on, even beyond the limit, and wait in line to hold `wanted` bytes.
+
+        A loan that waits already keeps its place. One that `is_urgent` goes first: its owner has borrowed for
+        the start of a request, and cannot give that back without the rest.
+        """
+        self.budget.update(self, size, wanted, is_urgent=is_urgent)
+
+    async def grow(self, size: int) -> None:
+        """Wait until the loan has this size. The caller sets the deadline."""
+        self.resize(self.size, wanted=size, is_urgent=self.size > ALLOWANCE_BYTES)
+        if self.size < size:
+            granted = asyncio.Event()
+            self.on_granted = granted.set
+            try:
+                await granted.wait()
+            finally:
+                self.resize(self.size)
+
+
+class Turn:
+    """One reader's permission to read ahead."""
+
+    def __init__(self, budget: Budget) -> None:
+        self.budget: Final = budget
+        self._loan = Loan(budget)
+        self._since: float | None = None
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the reader has its turn."""
+        return self._since is not None
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether others wait for a turn, or for memory."""
+        return self.budget.waiting_readers > 0 or self.budget.is_crowded
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the reader has had its time, and others wait."""
+        if self._since is None or not self.is_wanted:
+            return False
+        return asyncio.get_running_loop().time() - self._since >= TURN_SECONDS
+
+    async def take(self) -> None:
+        """Wait for the turn. The caller sets the deadline."""
+        assert not self.is_held, "a reader has one turn at most"
+        self.budget.waiting_readers += 1
+        try:
+            await self.budget.turns.acquire()
+        finally:
+            self.budget.waiting_readers -= 1
+        try:
+            await self._loan.grow(TURN_BYTES)
+        except asyncio.CancelledError:
+            self._release()
+            raise
+        self._since = asyncio.get_running_loop().time()
+
+    def give_back(self) -> None:
+        """End the turn, if the reader has it."""
+        if self.is_held:
+            self._since = None
+            self._release()
+
+    def _release(self) -> None:
+        self._loan.resize(0)
+        self.budget.turns.release()
