@@ -7,7 +7,7 @@ import pytest
 
 from millpond_gateway.http import events
 from millpond_gateway.http.errors import Refusal
-from millpond_gateway.http.events import KEEP_ALIVE, PIECE_BYTES, EventStream, event, first_turn
+from millpond_gateway.http.events import KEEP_ALIVE, EventStream, event, first_turn
 from millpond_gateway.shared import budget as budgets
 from millpond_gateway.shared.budget import TURN_BYTES, Budget, Turn
 
