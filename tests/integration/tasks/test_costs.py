@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from millpond._transport.connection.channel import Link
 from millpond._transport.connection.retry import Retry
 from millpond._transport.producer import scheduling
 from millpond.embedded import single_messages
@@ -242,6 +243,24 @@ def test_delayed_jobs_are_listed_while_the_backend_is_of_the_previous_release(re
 
     monkeypatch.setattr(sharing._Holder, "_run", unknown)
     assert [info.id for info in real.app.jobs(before=jobs[3].id)] == [job.id for job in jobs[2::-1]]
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+def test_the_info_of_a_queued_job_asks_only_the_leaders_of_its_queue(real, monkeypatch):
+    @real.app.task
+    def mail() -> None: ...
+
+    job = mail.enqueue()
+    job.info()
+    methods, usual = set(), Link.call
+
+    def noting(link, service, method, *given, **options):
+        methods.add(method)
+        return usual(link, service, method, *given, **options)
+
+    monkeypatch.setattr(Link, "call", noting)
+    assert job.info().waits_for == "worker"
+    assert {method.removesuffix("Each") for method in methods} == {"Find", "Describe"}
 
 
 def redrive(world, job):

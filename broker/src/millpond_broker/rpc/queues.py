@@ -166,6 +166,9 @@ class QueueService:
             reopenable = await self._broker.queues().count_reopenable(_queue_of(request), reopen)
         topic = self._broker.metadata().topics.get(request.topic_id)
         shows_reasons = topic is not None and sees(Content.FAILURE_TEXTS, topic.name, request.group)
+        settings = None
+        if topic is not None and (stored := topic.queues.get(request.group)) is not None:
+            settings = pb.DeliverySettings(paused=stored.is_paused, rate=stored.rate, fair=bool(stored.fair))
         return pb.DescribeWorkResponse(
             ready=described.ready,
             leased=described.leased,
@@ -182,6 +185,7 @@ class QueueService:
             trimmed=described.is_trimmed,
             unjudged=described.unjudged,
             reopenable=reopenable,
+            settings=settings,
         )
 
     async def _describe_each(self, request: pb.DescribeEachRequest) -> pb.DescribeEachResponse:

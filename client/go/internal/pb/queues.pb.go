@@ -1495,7 +1495,9 @@ type DescribeWorkResponse struct {
 	// final.
 	Unjudged uint64 `protobuf:"varint,14,opt,name=unjudged,proto3" json:"unjudged,omitempty"`
 	// How many messages a `Change` with the request's `reopen` would reopen. Absent in a dead-letter topic.
-	Reopenable    *uint64 `protobuf:"varint,15,opt,name=reopenable,proto3,oneof" json:"reopenable,omitempty"`
+	Reopenable *uint64 `protobuf:"varint,15,opt,name=reopenable,proto3,oneof" json:"reopenable,omitempty"`
+	// Absent: the topic has no queue for this group, or the broker is older than feature level 27.
+	Settings      *DeliverySettings `protobuf:"bytes,16,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1635,6 +1637,76 @@ func (x *DescribeWorkResponse) GetReopenable() uint64 {
 	return 0
 }
 
+func (x *DescribeWorkResponse) GetSettings() *DeliverySettings {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
+// The settings of a queue that decide when a ready message is delivered.
+type DeliverySettings struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Paused bool                   `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"`
+	// Messages per second. 0: no limit.
+	Rate float64 `protobuf:"fixed64,2,opt,name=rate,proto3" json:"rate,omitempty"`
+	// Whether messages take turns.
+	Fair          bool `protobuf:"varint,3,opt,name=fair,proto3" json:"fair,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeliverySettings) Reset() {
+	*x = DeliverySettings{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeliverySettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeliverySettings) ProtoMessage() {}
+
+func (x *DeliverySettings) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeliverySettings.ProtoReflect.Descriptor instead.
+func (*DeliverySettings) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *DeliverySettings) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *DeliverySettings) GetRate() float64 {
+	if x != nil {
+		return x.Rate
+	}
+	return 0
+}
+
+func (x *DeliverySettings) GetFair() bool {
+	if x != nil {
+		return x.Fair
+	}
+	return false
+}
+
 type ConnectedWorker struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	WorkerId    string                 `protobuf:"bytes,1,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
@@ -1654,7 +1726,7 @@ type ConnectedWorker struct {
 
 func (x *ConnectedWorker) Reset() {
 	*x = ConnectedWorker{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[15]
+	mi := &file_millpond_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1738,7 @@ func (x *ConnectedWorker) String() string {
 func (*ConnectedWorker) ProtoMessage() {}
 
 func (x *ConnectedWorker) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[15]
+	mi := &file_millpond_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1751,7 @@ func (x *ConnectedWorker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectedWorker.ProtoReflect.Descriptor instead.
 func (*ConnectedWorker) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ConnectedWorker) GetWorkerId() string {
@@ -1770,7 +1842,7 @@ type ListWorkRequest struct {
 
 func (x *ListWorkRequest) Reset() {
 	*x = ListWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[16]
+	mi := &file_millpond_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1782,7 +1854,7 @@ func (x *ListWorkRequest) String() string {
 func (*ListWorkRequest) ProtoMessage() {}
 
 func (x *ListWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[16]
+	mi := &file_millpond_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1795,7 +1867,7 @@ func (x *ListWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkRequest.ProtoReflect.Descriptor instead.
 func (*ListWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{16}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListWorkRequest) GetGroup() string {
@@ -1857,7 +1929,7 @@ type ListWorkResponse struct {
 
 func (x *ListWorkResponse) Reset() {
 	*x = ListWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[17]
+	mi := &file_millpond_v1_queues_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +1941,7 @@ func (x *ListWorkResponse) String() string {
 func (*ListWorkResponse) ProtoMessage() {}
 
 func (x *ListWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[17]
+	mi := &file_millpond_v1_queues_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +1954,7 @@ func (x *ListWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{17}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListWorkResponse) GetMessages() []*ListedWork {
@@ -1910,7 +1982,7 @@ type ListedWork struct {
 
 func (x *ListedWork) Reset() {
 	*x = ListedWork{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[18]
+	mi := &file_millpond_v1_queues_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1922,7 +1994,7 @@ func (x *ListedWork) String() string {
 func (*ListedWork) ProtoMessage() {}
 
 func (x *ListedWork) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[18]
+	mi := &file_millpond_v1_queues_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1935,7 +2007,7 @@ func (x *ListedWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedWork.ProtoReflect.Descriptor instead.
 func (*ListedWork) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{18}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListedWork) GetOffset() uint64 {
@@ -1993,7 +2065,7 @@ type FindWorkRequest struct {
 
 func (x *FindWorkRequest) Reset() {
 	*x = FindWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[19]
+	mi := &file_millpond_v1_queues_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2005,7 +2077,7 @@ func (x *FindWorkRequest) String() string {
 func (*FindWorkRequest) ProtoMessage() {}
 
 func (x *FindWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[19]
+	mi := &file_millpond_v1_queues_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2018,7 +2090,7 @@ func (x *FindWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWorkRequest.ProtoReflect.Descriptor instead.
 func (*FindWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{19}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FindWorkRequest) GetGroup() string {
@@ -2070,7 +2142,7 @@ type FindWorkResponse struct {
 
 func (x *FindWorkResponse) Reset() {
 	*x = FindWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[20]
+	mi := &file_millpond_v1_queues_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2082,7 +2154,7 @@ func (x *FindWorkResponse) String() string {
 func (*FindWorkResponse) ProtoMessage() {}
 
 func (x *FindWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[20]
+	mi := &file_millpond_v1_queues_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2095,7 +2167,7 @@ func (x *FindWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWorkResponse.ProtoReflect.Descriptor instead.
 func (*FindWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{20}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FindWorkResponse) GetState() WorkState {
@@ -2156,7 +2228,7 @@ type DescribeEachRequest struct {
 
 func (x *DescribeEachRequest) Reset() {
 	*x = DescribeEachRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	mi := &file_millpond_v1_queues_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2168,7 +2240,7 @@ func (x *DescribeEachRequest) String() string {
 func (*DescribeEachRequest) ProtoMessage() {}
 
 func (x *DescribeEachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	mi := &file_millpond_v1_queues_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2181,7 +2253,7 @@ func (x *DescribeEachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeEachRequest.ProtoReflect.Descriptor instead.
 func (*DescribeEachRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{21}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DescribeEachRequest) GetRequests() []*DescribeWorkRequest {
@@ -2201,7 +2273,7 @@ type DescribeEachResponse struct {
 
 func (x *DescribeEachResponse) Reset() {
 	*x = DescribeEachResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	mi := &file_millpond_v1_queues_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +2285,7 @@ func (x *DescribeEachResponse) String() string {
 func (*DescribeEachResponse) ProtoMessage() {}
 
 func (x *DescribeEachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	mi := &file_millpond_v1_queues_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +2298,7 @@ func (x *DescribeEachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeEachResponse.ProtoReflect.Descriptor instead.
 func (*DescribeEachResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{22}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DescribeEachResponse) GetResponses() []*DescribeWorkResponse {
@@ -2245,7 +2317,7 @@ type FindEachRequest struct {
 
 func (x *FindEachRequest) Reset() {
 	*x = FindEachRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	mi := &file_millpond_v1_queues_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2257,7 +2329,7 @@ func (x *FindEachRequest) String() string {
 func (*FindEachRequest) ProtoMessage() {}
 
 func (x *FindEachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	mi := &file_millpond_v1_queues_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2270,7 +2342,7 @@ func (x *FindEachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindEachRequest.ProtoReflect.Descriptor instead.
 func (*FindEachRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FindEachRequest) GetRequests() []*FindWorkRequest {
@@ -2290,7 +2362,7 @@ type FindEachResponse struct {
 
 func (x *FindEachResponse) Reset() {
 	*x = FindEachResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	mi := &file_millpond_v1_queues_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2302,7 +2374,7 @@ func (x *FindEachResponse) String() string {
 func (*FindEachResponse) ProtoMessage() {}
 
 func (x *FindEachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	mi := &file_millpond_v1_queues_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2315,7 +2387,7 @@ func (x *FindEachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindEachResponse.ProtoReflect.Descriptor instead.
 func (*FindEachResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FindEachResponse) GetResponses() []*FindWorkResponse {
@@ -2348,7 +2420,7 @@ type CancelWorkRequest struct {
 
 func (x *CancelWorkRequest) Reset() {
 	*x = CancelWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[25]
+	mi := &file_millpond_v1_queues_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2432,7 @@ func (x *CancelWorkRequest) String() string {
 func (*CancelWorkRequest) ProtoMessage() {}
 
 func (x *CancelWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[25]
+	mi := &file_millpond_v1_queues_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2445,7 @@ func (x *CancelWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelWorkRequest.ProtoReflect.Descriptor instead.
 func (*CancelWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{25}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CancelWorkRequest) GetGroup() string {
@@ -2450,7 +2522,7 @@ type CancelWorkResponse struct {
 
 func (x *CancelWorkResponse) Reset() {
 	*x = CancelWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[26]
+	mi := &file_millpond_v1_queues_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2462,7 +2534,7 @@ func (x *CancelWorkResponse) String() string {
 func (*CancelWorkResponse) ProtoMessage() {}
 
 func (x *CancelWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[26]
+	mi := &file_millpond_v1_queues_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2475,7 +2547,7 @@ func (x *CancelWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelWorkResponse.ProtoReflect.Descriptor instead.
 func (*CancelWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{26}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CancelWorkResponse) GetState() WorkState {
@@ -2532,7 +2604,7 @@ type ChangeWorkRequest struct {
 
 func (x *ChangeWorkRequest) Reset() {
 	*x = ChangeWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[27]
+	mi := &file_millpond_v1_queues_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2544,7 +2616,7 @@ func (x *ChangeWorkRequest) String() string {
 func (*ChangeWorkRequest) ProtoMessage() {}
 
 func (x *ChangeWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[27]
+	mi := &file_millpond_v1_queues_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2557,7 +2629,7 @@ func (x *ChangeWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeWorkRequest.ProtoReflect.Descriptor instead.
 func (*ChangeWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{27}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ChangeWorkRequest) GetGroup() string {
@@ -2629,7 +2701,7 @@ type ChangeWorkResponse struct {
 
 func (x *ChangeWorkResponse) Reset() {
 	*x = ChangeWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[28]
+	mi := &file_millpond_v1_queues_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2641,7 +2713,7 @@ func (x *ChangeWorkResponse) String() string {
 func (*ChangeWorkResponse) ProtoMessage() {}
 
 func (x *ChangeWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[28]
+	mi := &file_millpond_v1_queues_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2654,7 +2726,7 @@ func (x *ChangeWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeWorkResponse.ProtoReflect.Descriptor instead.
 func (*ChangeWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{28}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ChangeWorkResponse) GetSettled() uint64 {
@@ -2701,7 +2773,7 @@ type ReceiveRequest struct {
 
 func (x *ReceiveRequest) Reset() {
 	*x = ReceiveRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[29]
+	mi := &file_millpond_v1_queues_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2713,7 +2785,7 @@ func (x *ReceiveRequest) String() string {
 func (*ReceiveRequest) ProtoMessage() {}
 
 func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[29]
+	mi := &file_millpond_v1_queues_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2726,7 +2798,7 @@ func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveRequest.ProtoReflect.Descriptor instead.
 func (*ReceiveRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{29}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ReceiveRequest) GetGroup() string {
@@ -2800,7 +2872,7 @@ type ReceiveResponse struct {
 
 func (x *ReceiveResponse) Reset() {
 	*x = ReceiveResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[30]
+	mi := &file_millpond_v1_queues_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2812,7 +2884,7 @@ func (x *ReceiveResponse) String() string {
 func (*ReceiveResponse) ProtoMessage() {}
 
 func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[30]
+	mi := &file_millpond_v1_queues_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2825,7 +2897,7 @@ func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveResponse.ProtoReflect.Descriptor instead.
 func (*ReceiveResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{30}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReceiveResponse) GetLeased() []*LeasedMessages {
@@ -2864,7 +2936,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[31]
+	mi := &file_millpond_v1_queues_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2876,7 +2948,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[31]
+	mi := &file_millpond_v1_queues_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2889,7 +2961,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{31}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SettleRequest) GetGroup() string {
@@ -2937,7 +3009,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[32]
+	mi := &file_millpond_v1_queues_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2949,7 +3021,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[32]
+	mi := &file_millpond_v1_queues_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2962,7 +3034,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{32}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SettleResponse) GetSettled() []*Settled {
@@ -2986,7 +3058,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[33]
+	mi := &file_millpond_v1_queues_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2998,7 +3070,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[33]
+	mi := &file_millpond_v1_queues_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3011,7 +3083,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{33}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExtendRequest) GetGroup() string {
@@ -3059,7 +3131,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[34]
+	mi := &file_millpond_v1_queues_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3071,7 +3143,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[34]
+	mi := &file_millpond_v1_queues_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3084,7 +3156,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{34}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ExtendResponse) GetLost() []*OffsetRange {
@@ -3109,7 +3181,7 @@ type AcknowledgeInTransactionRequest struct {
 
 func (x *AcknowledgeInTransactionRequest) Reset() {
 	*x = AcknowledgeInTransactionRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[35]
+	mi := &file_millpond_v1_queues_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3121,7 +3193,7 @@ func (x *AcknowledgeInTransactionRequest) String() string {
 func (*AcknowledgeInTransactionRequest) ProtoMessage() {}
 
 func (x *AcknowledgeInTransactionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[35]
+	mi := &file_millpond_v1_queues_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3134,7 +3206,7 @@ func (x *AcknowledgeInTransactionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeInTransactionRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeInTransactionRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{35}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AcknowledgeInTransactionRequest) GetGroup() string {
@@ -3189,7 +3261,7 @@ type AcknowledgeInTransactionResponse struct {
 
 func (x *AcknowledgeInTransactionResponse) Reset() {
 	*x = AcknowledgeInTransactionResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[36]
+	mi := &file_millpond_v1_queues_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +3273,7 @@ func (x *AcknowledgeInTransactionResponse) String() string {
 func (*AcknowledgeInTransactionResponse) ProtoMessage() {}
 
 func (x *AcknowledgeInTransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[36]
+	mi := &file_millpond_v1_queues_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +3286,7 @@ func (x *AcknowledgeInTransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeInTransactionResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeInTransactionResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{36}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AcknowledgeInTransactionResponse) GetLost() []*OffsetRange {
@@ -3344,7 +3416,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x15\n" +
 	"\x03end\x18\x04 \x01(\x04H\x00R\x03end\x88\x01\x01\x120\n" +
 	"\x06reopen\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06reopenB\x06\n" +
-	"\x04_end\"\xf3\x04\n" +
+	"\x04_end\"\xae\x05\n" +
 	"\x14DescribeWorkResponse\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x18\n" +
@@ -3363,7 +3435,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\bunjudged\x18\x0e \x01(\x04R\bunjudged\x12#\n" +
 	"\n" +
 	"reopenable\x18\x0f \x01(\x04H\x03R\n" +
-	"reopenable\x88\x01\x01\x1a:\n" +
+	"reopenable\x88\x01\x01\x129\n" +
+	"\bsettings\x18\x10 \x01(\v2\x1d.millpond.v1.DeliverySettingsR\bsettings\x1a:\n" +
 	"\fReasonsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x10\n" +
@@ -3371,7 +3444,11 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06_begunB\f\n" +
 	"\n" +
 	"_dead_hereB\r\n" +
-	"\v_reopenable\"\xd0\x02\n" +
+	"\v_reopenable\"R\n" +
+	"\x10DeliverySettings\x12\x16\n" +
+	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x12\n" +
+	"\x04rate\x18\x02 \x01(\x01R\x04rate\x12\x12\n" +
+	"\x04fair\x18\x03 \x01(\bR\x04fair\"\xd0\x02\n" +
 	"\x0fConnectedWorker\x12\x1b\n" +
 	"\tworker_id\x18\x01 \x01(\tR\bworkerId\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12 \n" +
@@ -3547,7 +3624,7 @@ func file_millpond_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_millpond_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millpond_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_millpond_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_millpond_v1_queues_proto_goTypes = []any{
 	(Order)(0),                               // 0: millpond.v1.Order
 	(Verdict)(0),                             // 1: millpond.v1.Verdict
@@ -3567,32 +3644,33 @@ var file_millpond_v1_queues_proto_goTypes = []any{
 	(*WorkEnded)(nil),                        // 15: millpond.v1.WorkEnded
 	(*DescribeWorkRequest)(nil),              // 16: millpond.v1.DescribeWorkRequest
 	(*DescribeWorkResponse)(nil),             // 17: millpond.v1.DescribeWorkResponse
-	(*ConnectedWorker)(nil),                  // 18: millpond.v1.ConnectedWorker
-	(*ListWorkRequest)(nil),                  // 19: millpond.v1.ListWorkRequest
-	(*ListWorkResponse)(nil),                 // 20: millpond.v1.ListWorkResponse
-	(*ListedWork)(nil),                       // 21: millpond.v1.ListedWork
-	(*FindWorkRequest)(nil),                  // 22: millpond.v1.FindWorkRequest
-	(*FindWorkResponse)(nil),                 // 23: millpond.v1.FindWorkResponse
-	(*DescribeEachRequest)(nil),              // 24: millpond.v1.DescribeEachRequest
-	(*DescribeEachResponse)(nil),             // 25: millpond.v1.DescribeEachResponse
-	(*FindEachRequest)(nil),                  // 26: millpond.v1.FindEachRequest
-	(*FindEachResponse)(nil),                 // 27: millpond.v1.FindEachResponse
-	(*CancelWorkRequest)(nil),                // 28: millpond.v1.CancelWorkRequest
-	(*CancelWorkResponse)(nil),               // 29: millpond.v1.CancelWorkResponse
-	(*ChangeWorkRequest)(nil),                // 30: millpond.v1.ChangeWorkRequest
-	(*ChangeWorkResponse)(nil),               // 31: millpond.v1.ChangeWorkResponse
-	(*ReceiveRequest)(nil),                   // 32: millpond.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),                  // 33: millpond.v1.ReceiveResponse
-	(*SettleRequest)(nil),                    // 34: millpond.v1.SettleRequest
-	(*SettleResponse)(nil),                   // 35: millpond.v1.SettleResponse
-	(*ExtendRequest)(nil),                    // 36: millpond.v1.ExtendRequest
-	(*ExtendResponse)(nil),                   // 37: millpond.v1.ExtendResponse
-	(*AcknowledgeInTransactionRequest)(nil),  // 38: millpond.v1.AcknowledgeInTransactionRequest
-	(*AcknowledgeInTransactionResponse)(nil), // 39: millpond.v1.AcknowledgeInTransactionResponse
-	nil,                                      // 40: millpond.v1.WorkResponse.MissedEntry
-	nil,                                      // 41: millpond.v1.DescribeWorkResponse.ReasonsEntry
-	nil,                                      // 42: millpond.v1.CancelWorkResponse.SettledEntry
-	(*ErrorDetail)(nil),                      // 43: millpond.v1.ErrorDetail
+	(*DeliverySettings)(nil),                 // 18: millpond.v1.DeliverySettings
+	(*ConnectedWorker)(nil),                  // 19: millpond.v1.ConnectedWorker
+	(*ListWorkRequest)(nil),                  // 20: millpond.v1.ListWorkRequest
+	(*ListWorkResponse)(nil),                 // 21: millpond.v1.ListWorkResponse
+	(*ListedWork)(nil),                       // 22: millpond.v1.ListedWork
+	(*FindWorkRequest)(nil),                  // 23: millpond.v1.FindWorkRequest
+	(*FindWorkResponse)(nil),                 // 24: millpond.v1.FindWorkResponse
+	(*DescribeEachRequest)(nil),              // 25: millpond.v1.DescribeEachRequest
+	(*DescribeEachResponse)(nil),             // 26: millpond.v1.DescribeEachResponse
+	(*FindEachRequest)(nil),                  // 27: millpond.v1.FindEachRequest
+	(*FindEachResponse)(nil),                 // 28: millpond.v1.FindEachResponse
+	(*CancelWorkRequest)(nil),                // 29: millpond.v1.CancelWorkRequest
+	(*CancelWorkResponse)(nil),               // 30: millpond.v1.CancelWorkResponse
+	(*ChangeWorkRequest)(nil),                // 31: millpond.v1.ChangeWorkRequest
+	(*ChangeWorkResponse)(nil),               // 32: millpond.v1.ChangeWorkResponse
+	(*ReceiveRequest)(nil),                   // 33: millpond.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),                  // 34: millpond.v1.ReceiveResponse
+	(*SettleRequest)(nil),                    // 35: millpond.v1.SettleRequest
+	(*SettleResponse)(nil),                   // 36: millpond.v1.SettleResponse
+	(*ExtendRequest)(nil),                    // 37: millpond.v1.ExtendRequest
+	(*ExtendResponse)(nil),                   // 38: millpond.v1.ExtendResponse
+	(*AcknowledgeInTransactionRequest)(nil),  // 39: millpond.v1.AcknowledgeInTransactionRequest
+	(*AcknowledgeInTransactionResponse)(nil), // 40: millpond.v1.AcknowledgeInTransactionResponse
+	nil,                                      // 41: millpond.v1.WorkResponse.MissedEntry
+	nil,                                      // 42: millpond.v1.DescribeWorkResponse.ReasonsEntry
+	nil,                                      // 43: millpond.v1.CancelWorkResponse.SettledEntry
+	(*ErrorDetail)(nil),                      // 44: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_queues_proto_depIdxs = []int32{
 	4,  // 0: millpond.v1.WorkRequest.worker:type_name -> millpond.v1.Worker
@@ -3606,67 +3684,68 @@ var file_millpond_v1_queues_proto_depIdxs = []int32{
 	12, // 8: millpond.v1.WorkResponse.leased:type_name -> millpond.v1.LeasedMessages
 	13, // 9: millpond.v1.WorkResponse.settled:type_name -> millpond.v1.Settled
 	15, // 10: millpond.v1.WorkResponse.ended:type_name -> millpond.v1.WorkEnded
-	40, // 11: millpond.v1.WorkResponse.missed:type_name -> millpond.v1.WorkResponse.MissedEntry
+	41, // 11: millpond.v1.WorkResponse.missed:type_name -> millpond.v1.WorkResponse.MissedEntry
 	11, // 12: millpond.v1.WorkResponse.cancelled:type_name -> millpond.v1.CancelledMessage
 	0,  // 13: millpond.v1.LeasedMessages.order:type_name -> millpond.v1.Order
 	14, // 14: millpond.v1.Settled.lost:type_name -> millpond.v1.OffsetRange
 	14, // 15: millpond.v1.Settled.unknown:type_name -> millpond.v1.OffsetRange
 	14, // 16: millpond.v1.Settled.dead:type_name -> millpond.v1.OffsetRange
 	14, // 17: millpond.v1.Settled.recalled:type_name -> millpond.v1.OffsetRange
-	43, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
+	44, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
 	14, // 19: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	18, // 20: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
-	41, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
-	0,  // 22: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
-	5,  // 23: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
-	2,  // 24: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
-	21, // 25: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
-	2,  // 26: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
-	21, // 27: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
-	16, // 28: millpond.v1.DescribeEachRequest.requests:type_name -> millpond.v1.DescribeWorkRequest
-	17, // 29: millpond.v1.DescribeEachResponse.responses:type_name -> millpond.v1.DescribeWorkResponse
-	22, // 30: millpond.v1.FindEachRequest.requests:type_name -> millpond.v1.FindWorkRequest
-	23, // 31: millpond.v1.FindEachResponse.responses:type_name -> millpond.v1.FindWorkResponse
-	2,  // 32: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
-	42, // 33: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
-	14, // 34: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
-	14, // 35: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	12, // 36: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
-	8,  // 37: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
-	13, // 38: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
-	7,  // 39: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 40: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
-	7,  // 41: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 42: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
-	3,  // 43: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
-	16, // 44: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
-	19, // 45: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
-	22, // 46: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
-	28, // 47: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
-	30, // 48: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
-	32, // 49: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
-	34, // 50: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
-	36, // 51: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
-	38, // 52: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
-	24, // 53: millpond.v1.QueueService.DescribeEach:input_type -> millpond.v1.DescribeEachRequest
-	26, // 54: millpond.v1.QueueService.FindEach:input_type -> millpond.v1.FindEachRequest
-	10, // 55: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
-	17, // 56: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
-	20, // 57: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
-	23, // 58: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
-	29, // 59: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
-	31, // 60: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
-	33, // 61: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
-	35, // 62: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
-	37, // 63: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
-	39, // 64: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
-	25, // 65: millpond.v1.QueueService.DescribeEach:output_type -> millpond.v1.DescribeEachResponse
-	27, // 66: millpond.v1.QueueService.FindEach:output_type -> millpond.v1.FindEachResponse
-	55, // [55:67] is the sub-list for method output_type
-	43, // [43:55] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	19, // 20: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
+	42, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
+	18, // 22: millpond.v1.DescribeWorkResponse.settings:type_name -> millpond.v1.DeliverySettings
+	0,  // 23: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
+	5,  // 24: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
+	2,  // 25: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
+	22, // 26: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
+	2,  // 27: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
+	22, // 28: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
+	16, // 29: millpond.v1.DescribeEachRequest.requests:type_name -> millpond.v1.DescribeWorkRequest
+	17, // 30: millpond.v1.DescribeEachResponse.responses:type_name -> millpond.v1.DescribeWorkResponse
+	23, // 31: millpond.v1.FindEachRequest.requests:type_name -> millpond.v1.FindWorkRequest
+	24, // 32: millpond.v1.FindEachResponse.responses:type_name -> millpond.v1.FindWorkResponse
+	2,  // 33: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
+	43, // 34: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
+	14, // 35: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
+	14, // 36: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	12, // 37: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
+	8,  // 38: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
+	13, // 39: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
+	7,  // 40: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 41: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
+	7,  // 42: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
+	14, // 43: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
+	3,  // 44: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
+	16, // 45: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
+	20, // 46: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
+	23, // 47: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
+	29, // 48: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
+	31, // 49: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
+	33, // 50: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
+	35, // 51: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
+	37, // 52: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
+	39, // 53: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
+	25, // 54: millpond.v1.QueueService.DescribeEach:input_type -> millpond.v1.DescribeEachRequest
+	27, // 55: millpond.v1.QueueService.FindEach:input_type -> millpond.v1.FindEachRequest
+	10, // 56: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
+	17, // 57: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
+	21, // 58: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
+	24, // 59: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
+	30, // 60: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
+	32, // 61: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
+	34, // 62: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
+	36, // 63: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
+	38, // 64: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
+	40, // 65: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
+	26, // 66: millpond.v1.QueueService.DescribeEach:output_type -> millpond.v1.DescribeEachResponse
+	28, // 67: millpond.v1.QueueService.FindEach:output_type -> millpond.v1.FindEachResponse
+	56, // [56:68] is the sub-list for method output_type
+	44, // [44:56] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_queues_proto_init() }
@@ -3682,19 +3761,19 @@ func file_millpond_v1_queues_proto_init() {
 	file_millpond_v1_queues_proto_msgTypes[9].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[13].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[14].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[15].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[16].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[18].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[25].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[27].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[17].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[19].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[26].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[28].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_queues_proto_rawDesc), len(file_millpond_v1_queues_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2,16 +2,55 @@
 
 from __future__ import annotations
 
+from typing import Any, NamedTuple
+
 from millpond._core.admin.scans import Cursor, Span, cursor_of, spans_of
+from millpond._core.queue_topics import dead_letters_of, tiers
+from millpond._transport.admin.work import describe
 from millpond.admin import Admin
-from millpond.admin.queue_contents import QueueMessage
+from millpond.admin.queue_contents import QueueMessage, QueueWorker, _merge_workers
 from millpond.admin.scans import _Reading
+from millpond.wire.records.record import TopicPartition
+
+
+class LaneLoad(NamedTuple):
+    """What decides when a ready message of a lane is delivered."""
+
+    ready: int
+    leased: int
+    members: tuple[QueueWorker, ...]
+    is_paused: bool
+    is_fair: bool
+    rate: float | None
 
 
 class LaneAdmin(Admin):
     """Treats each rate topic as a separate queue, so that no job is counted twice."""
 
     _includes_rate_topics = False
+
+    async def lane_load(self, topic: str) -> LaneLoad:
+        """Describe a lane with one request to each broker. Raises UnknownTopic and UnknownGroup."""
+        connection = self._connection
+        deadline = connection.deadline(None)
+        await connection.topic(topic, deadline)
+        names = tiers(topic, connection.view.topics)
+        keys = self._partitions_of((*names, *dead_letters_of(names, connection.view.topics)))
+        found = await describe(connection, topic, dict.fromkeys(keys), deadline)
+        first = found[TopicPartition(topic, 0)]
+        settings: Any = first.settings
+        if not first.HasField("settings"):
+            settings = (await self._require_queue(topic, topic, deadline)).settings
+        members = _merge_workers(found.values())
+        terms = [*members, settings]  # either a worker or the queue can ask for fair turns and for a rate
+        return LaneLoad(
+            ready=sum(each.ready for each in found.values()),
+            leased=sum(each.leased for each in found.values()),
+            members=members,
+            is_paused=settings.paused,
+            is_fair=any(term.fair for term in terms),
+            rate=next((term.rate for term in terms if term.rate), None),
+        )
 
 
 class RecentAdmin(LaneAdmin):

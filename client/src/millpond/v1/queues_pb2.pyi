@@ -281,7 +281,7 @@ class DescribeWorkRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class DescribeWorkResponse(_message.Message):
-    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged", "reopenable")
+    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged", "reopenable", "settings")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -304,6 +304,7 @@ class DescribeWorkResponse(_message.Message):
     TRIMMED_FIELD_NUMBER: _ClassVar[int]
     UNJUDGED_FIELD_NUMBER: _ClassVar[int]
     REOPENABLE_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     ready: int
     leased: int
     waiting: int
@@ -319,7 +320,18 @@ class DescribeWorkResponse(_message.Message):
     trimmed: bool
     unjudged: int
     reopenable: int
-    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ..., reopenable: _Optional[int] = ...) -> None: ...
+    settings: DeliverySettings
+    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ..., reopenable: _Optional[int] = ..., settings: _Optional[_Union[DeliverySettings, _Mapping]] = ...) -> None: ...
+
+class DeliverySettings(_message.Message):
+    __slots__ = ("paused", "rate", "fair")
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    FAIR_FIELD_NUMBER: _ClassVar[int]
+    paused: bool
+    rate: float
+    fair: bool
+    def __init__(self, paused: bool = ..., rate: _Optional[float] = ..., fair: bool = ...) -> None: ...
 
 class ConnectedWorker(_message.Message):
     __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate", "fair", "process")

@@ -34,8 +34,7 @@ from millpond._transport.producer import scheduling
 from millpond._transport.producer.delivery import Delivery
 from millpond._transport.producer.fast_path import FastSend
 from millpond.admin._lanes import LaneAdmin, RecentAdmin
-from millpond.admin.queue_contents import QueueMessage, QueueWorker
-from millpond.admin.queues import QueueSettings
+from millpond.admin.queue_contents import QueueMessage
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.tasks._rules.port import Page, QueueConditions, Repeated, Written, page_of, undated_page
@@ -438,17 +437,14 @@ class ClusterPort(RealPort):
         topic = self._topic(lane)
         connection = self._client.connection
         try:
-            queue = await admin.describe_queue(topic, topic)
+            queue = await admin.lane_load(topic)
         except (UnknownTopic, UnknownGroup):  # no worker has ever come
             return QueueConditions()
-        if queue.paused or not queue.members:
-            return QueueConditions(queue.paused, queue.workers, ready=queue.ready)
-        settings = [listed.settings for listed in await admin.list_queues(topic) if listed.group == topic]
-        # Either a worker or the queue's settings can ask for fair turns and for a rate.
-        terms: list[QueueWorker | QueueSettings] = [*queue.members, *settings]
+        if queue.is_paused or not queue.members:
+            return QueueConditions(queue.is_paused, len(queue.members), ready=queue.ready)
         places = sum(member.concurrency for member in queue.members)
         ahead = None  # unknown if messages take turns
-        if not any(term.fair for term in terms):
+        if not queue.is_fair:
             message = await admin.find_message(topic, topic, key=key.encode())
             if message:
                 ready, leased = await count_ahead(connection, topic, topic, message.record)
@@ -456,9 +452,9 @@ class ClusterPort(RealPort):
                 ahead = ready + prefetched
         return QueueConditions(
             is_paused=False,
-            workers=queue.workers,
+            workers=len(queue.members),
             is_busy=queue.leased >= places,
-            rate=next((term.rate for term in terms if term.rate), None),
+            rate=queue.rate,
             ready=queue.ready,
             ahead=ahead,
         )
