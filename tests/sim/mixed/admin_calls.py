@@ -17,11 +17,17 @@ from typing import Any, Final
 from millpond import gateways
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.backup.calls import has_arrived
+from millpond._transport.producer import scheduling
 from millpond.client import Client
 from millpond.errors import Unauthenticated
 from millpond.v1 import produce_pb2
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, TransactionAborted
-from millpond.wire.feature_levels import DECLARATIONS_LEVEL, KEY_SEARCH_LEVEL
+from millpond.wire.feature_levels import (
+    BULK_CANCEL_LEVEL,
+    DECLARATIONS_LEVEL,
+    KEY_SEARCH_LEVEL,
+    RECENT_SCANS_LEVEL,
+)
 from millpond.wire.names import DEBEZIUM_HEARTBEATS
 from millpond.wire.records.record import TopicPartition
 from millpond_broker.replication import log_maintenance
@@ -223,6 +229,14 @@ class AdminCaller(Program):
         )
         scanned = await client.admin.scan_scheduled(TOPIC)
         _check("whether a scan has it", name in {it.id for it in scanned.items}, True)
+        if client.connection.view.feature_level < max(BULK_CANCEL_LEVEL, RECENT_SCANS_LEVEL):
+            return
+        recent, _ = await scheduling.scan_recent(client.connection, TOPIC, None, 0)
+        _check("whether it is among the recent ones", name in {it.id for it in recent}, True)
+        cancelled = await scheduling.cancel_many(client.connection, TOPIC, [name, f"{name}-absent"])
+        _check("what a bulk cancellation has cancelled", cancelled, {name})
+        if self.context.is_faultless:  # otherwise a repeated request to schedule it may arrive late
+            _check("whether it is still found", await client.admin.find_scheduled(TOPIC, name), None)
 
     async def _check_transaction(self, client: Client, name: str) -> None:
         with suppress(TransactionAborted):

@@ -195,7 +195,7 @@ class DirectoryPort(RealPort):
         return await self._in_thread(lambda: bool(queue.cancel(key)))
 
     async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
-        return await self._with_scheduler(lane, lambda scheduler: scheduler.cancel(keys))
+        return list(await self._with_scheduler(lane, lambda scheduler: scheduler.cancel(keys)))
 
     async def _with_scheduler(self, lane: str, function: Callable[[Any], T]) -> T:
         queue = self._queue(lane)
@@ -287,7 +287,7 @@ class DirectoryPort(RealPort):
 
     async def written_ms(self, lane: str, key: str) -> int:
         if delayed_at_ms := await self._with_scheduler(lane, lambda it: it.delayed_at_ms(key)):
-            return delayed_at_ms
+            return int(delayed_at_ms)
         queue = self._queue(lane)
         message = await self._in_thread(lambda: queue.find_message(GROUP, key=key.encode()))
         return 0 if message is None else int(message.record.timestamp)
