@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
+import millpond
 from bench.wide.stage import WAIT_SECONDS, Stage
-from millpond.tasks import App, Fail, JobFilter, current
+from millpond.tasks import App, Fail, JobFilter, State, TaskAdmin, current
+
+T = TypeVar("T")
 
 
 class Shop:
     """An app with a task of each kind."""
 
     def __init__(self, **storage: Any) -> None:
+        self._bootstrap = storage.get("bootstrap")
         self.app = app = App("shop", timeout=WAIT_SECONDS, **storage)
 
         async def echo(number: int) -> int:
@@ -54,11 +58,19 @@ class Shop:
 
         asyncio.run(work())
 
-    def change(self, action: Any, **wanted: Any) -> int:
+    def administer(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        """Use the app's admin API, as the command line does."""
+
+        async def in_cluster() -> T:
+            async with millpond.connect(self._bootstrap, timeout=WAIT_SECONDS) as client:
+                async with TaskAdmin(client, "shop") as admin:
+                    return await work(admin)
+
+        return asyncio.run(in_cluster() if self._bootstrap else self.app.call_admin(work))
+
+    def change(self, action: str, state: State) -> int:
         """Cancel or retry jobs in bulk."""
-        return asyncio.run(
-            self.app.call_admin(lambda admin: admin.change_matching(action, JobFilter(**wanted)))
-        )
+        return int(self.administer(lambda admin: admin.change_matching(action, JobFilter(state=state))))
 
     def close(self) -> None:
         self.app.close()
@@ -107,7 +119,7 @@ def job_backlogs(stage: Stage, size: int, *, is_embedded: bool = False) -> None:
                 task.enqueue_many(numbers(count))
             stage.repeat(f"list {state} jobs", lambda state=state: app.jobs(state=state))
             stage.repeat(f"info of a {state} job", task.enqueue(0).info)
-        stage.repeat("count", lambda: asyncio.run(app.call_admin(lambda admin: admin.counts())))
+        stage.repeat("count", lambda: shop.administer(lambda admin: admin.counts()))
         if not is_embedded:
             stage.repeat("HTTP, list", lambda: stage.gateway.ok("GET", "/v1/apps/shop/jobs"))
             job = {"task": "echo", "arguments": {"number": 1}}
