@@ -62,9 +62,11 @@ class Shop:
         """Use the app's admin API, as the command line does."""
 
         async def in_cluster() -> T:
-            async with millpond.connect(self._bootstrap, timeout=WAIT_SECONDS) as client:
-                async with TaskAdmin(client, "shop") as admin:
-                    return await work(admin)
+            async with (
+                millpond.connect(self._bootstrap, timeout=WAIT_SECONDS) as client,
+                TaskAdmin(client, "shop") as admin,
+            ):
+                return await work(admin)
 
         return asyncio.run(in_cluster() if self._bootstrap else self.app.call_admin(work))
 

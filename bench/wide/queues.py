@@ -8,7 +8,6 @@ from typing import Any
 from bench.wide.stage import WAIT_SECONDS, Stage
 from bench.wide.streams import VALUE, keys
 from millpond.receipts import Outcome
-from tests.support.waiting import block_until
 
 GROUP = "workers"
 
@@ -64,7 +63,7 @@ def failures(stage: Stage, size: int) -> None:
         assert admin.retry_now(topic, GROUP) == count
     with stage.timed("reject", count):
         work(stage, topic, count, lambda message: message.reject("no such customer"))
-        block_until(lambda: admin.redrive(topic, GROUP, dry_run=True) == count, "the dead letters")
+
     stage.repeat("peek at dead letters", lambda: admin.peek(topic, GROUP, state="dead"))
     path = f"/v1/queues/{topic}/search?group={GROUP}&state=dead"
     stage.repeat("HTTP, a page of dead letters", lambda: stage.gateway.ok("GET", path))

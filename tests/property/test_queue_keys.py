@@ -7,6 +7,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from millpond._transport.admin import work as calls
+from millpond_broker.core.queues import key_search
 from tests.sim.cluster.script import play
 
 HOUR = 3600
@@ -117,3 +119,24 @@ def test_a_message_that_waits_for_a_slot_keeps_its_place():
 
     play(scenario, brokers=1, voters=1)
     assert events == {key: [*range(5)] for key in events}
+
+
+@pytest.mark.parametrize(("indexed_max", "searched"), [(1000, 1), (2, 6)])
+def test_a_selection_reads_only_the_partitions_with_its_keys_if_leaders_can_tell(
+    monkeypatch, indexed_max, searched
+):
+    monkeypatch.setattr(key_search, "INDEXED_MAX", indexed_max)
+    listed, list_page = set(), calls.list_page
+
+    def noting(connection, group, key, **options):
+        listed.add(key)
+        return list_page(connection, group, key, **options)
+
+    monkeypatch.setattr(calls, "list_page", noting)
+
+    async def scenario(_world, client):
+        await fill(client, {b"%d" % key: 3 for key in range(30)}, partitions=6)
+        assert len(await client.admin.peek("jobs", "g", keys=[b"0"])) == 3
+        assert len(listed) == searched
+
+    play(scenario)

@@ -13,7 +13,7 @@ from millpond._transport.producer import scheduling
 from millpond.embedded import single_messages
 from millpond.errors import BrokerNotReady, UnsupportedFormat
 from millpond.receipts import Outcome
-from millpond.tasks import Fail, JobFailed, session
+from millpond.tasks import App, Fail, JobFailed, JobFilter, TaskAdmin, session
 from millpond.tasks._rules import listing
 from millpond.tasks._rules.owner_client import call_in
 from millpond.tasks.backends import cluster, directory, sharing
@@ -21,7 +21,7 @@ from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.backends.directory import DirectoryPort
 from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.schedules import PARTITIONS
-from tests.support.waiting import block_until
+from tests.support.waiting import block_until, until
 
 
 @pytest.fixture
@@ -118,6 +118,34 @@ def test_results_reads_each_cancelled_job_once(real, calls):
     calls.clear()
     assert all(isinstance(it, JobFailed) for it in batch.results(timeout=30))
     assert calls["keys"] == 100
+
+
+@pytest.mark.parametrize("options", [{}, {"order": "{number}"}])
+async def test_jobs_that_await_a_retry_are_retried_in_bulk(
+    client, millpond_cluster, millpond_topic, calls, options
+):
+    app = App(millpond_topic.replace("-", "_")[:30], bootstrap=millpond_cluster.bootstrap, timeout=30)
+    outage = [True]
+
+    @app.task(retries=[3600], **options)
+    async def bill(number: int) -> int:
+        if outage:
+            raise OSError("the bank is down")
+        return number
+
+    batch = await bill.aenqueue_many(numbers(30))
+    async with app.running(), TaskAdmin(client, app.name) as admin:
+
+        async def all_retrying():
+            return len(await admin.jobs(state="retrying")) == 30
+
+        await until(all_retrying)
+        outage.clear()
+        calls.clear()
+        assert await admin.change_matching("retry", JobFilter(state="retrying")) == 30
+        assert calls["find"] == 0
+        assert await batch.aresults(timeout=30) == list(range(30))
+    await asyncio.to_thread(app.close)
 
 
 def test_a_delayed_batch_is_cancelled_in_bulk(real, calls):

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from millpond.wire.companions import TO_BE_REPLACED
@@ -524,29 +525,17 @@ class ScheduleCoordinator:
         self.host.check_serving()
         await self.host.committed(self._released_to)
 
-    async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
-        """Return a topic's first messages in order of due time, except those that are being produced.
-
-        A topic that is closed to be deleted lists all that would be lost with it: also those, and messages
-        whose commit is under way.
-        """
+    async def first_entries(self, topic_id: bytes, limit: int, *, awaits_commits: bool) -> list[Entry]:
+        """Return a topic's first messages in order of due time, except those that are being produced."""
         await self._apply_committed_batches()
         self.host.check_serving()
-        topic = self._metadata.image.topics.get(topic_id)
-        is_closed = topic is not None and topic.config.restoring == TO_BE_REPLACED
-        if is_closed:
+        if awaits_commits:
             await self.host.committed(self._machine.next_offset)
-        found = []
-        for entry in self._machine.pending.entries_for_targets(self._machine.targets_of(topic_id), limit):
-            if (listed := await self.listed(entry)) is not None:
-                found.append(listed)
-                await asyncio.sleep(0)
-        if is_closed:
-            self.host.check_serving()
-            found = [*islice(self._being_produced(topic_id), limit), *found][:limit]
-        return found
+        return self._machine.pending.entries_for_targets(self._machine.targets_of(topic_id), limit)
 
-    def _being_produced(self, topic_id: bytes) -> Iterator[Listed]:
+    def being_produced(self, topic_id: bytes) -> Iterator[Listed]:
+        """Yield the messages that are being produced to a closed topic."""
+        self.host.check_serving()
         for batch in self._machine.batches.values():
             if batch.opened.topic_id == topic_id.hex():
                 for number, offset in batch.offsets.items():
@@ -687,13 +676,27 @@ class Schedules:
         return await self._coordinator_at(partition).find(topic_id, message_id)
 
     async def list(self, topic_id: bytes, limit: int, partitions: Collection[int] = ()) -> list[Listed]:
-        """Return a topic's `limit` earliest messages at the coordinators that `Coordinators.here` finds."""
-        topic_of(self._metadata, topic_id)
+        """Return a topic's `limit` earliest messages at the coordinators that `Coordinators.here` finds.
+
+        A topic that is closed to be deleted lists all that would be lost with it: also the messages that are
+        being produced, and those whose commit is under way.
+        """
+        is_closed = topic_of(self._metadata, topic_id).config.restoring == TO_BE_REPLACED
         if not 1 <= limit <= LIST_MAX:
             raise InvalidRequest(reason=f"the limit must be from 1 to {LIST_MAX}, not {limit}")
+        coordinators = [*self._coordinators.here(partitions)]
+        entries = [
+            (due_ms_of(entry.when), coordinator, entry)
+            for coordinator in coordinators
+            for entry in await coordinator.first_entries(topic_id, limit, awaits_commits=is_closed)
+        ]
         found: list[Listed] = []
-        for coordinator in self._coordinators.here(partitions):
-            found += await coordinator.list(topic_id, limit)
+        for _, coordinator, entry in sorted(entries, key=itemgetter(0)):
+            if len(found) < limit and (listed := await coordinator.listed(entry)) is not None:
+                found.append(listed)
+                await asyncio.sleep(0)
+        for coordinator in coordinators if is_closed else ():
+            found += islice(coordinator.being_produced(topic_id), limit)
         return sorted(found, key=lambda each: (each.message.due_ms, each.id))[:limit]
 
     async def scan(

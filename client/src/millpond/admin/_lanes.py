@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from millpond._core.admin.found_records import Stored
 from millpond._core.admin.scans import Cursor, Span, cursor_of, spans_of
 from millpond._core.queue_topics import dead_letters_of, tiers
-from millpond._transport.admin.work import describe
+from millpond._transport.admin.work import describe, retry_now
 from millpond.admin import Admin
 from millpond.admin.queue_contents import QueueMessage, QueueWorker, _merge_workers
 from millpond.admin.scans import _Reading
@@ -51,6 +53,13 @@ class LaneAdmin(Admin):
             is_fair=any(term.fair for term in terms),
             rate=next((term.rate for term in terms if term.rate), None),
         )
+
+    async def retry_seen(self, group: str, records: Iterable[Stored]) -> int:
+        """End the retry delays of messages that a scan has returned, and count those that still waited."""
+        offsets: dict[TopicPartition, list[int]] = {}
+        for record in records:
+            offsets.setdefault(TopicPartition(record.topic, record.partition), []).append(record.offset)
+        return await retry_now(self._connection, group, offsets, self._connection.deadline(None))
 
 
 class RecentAdmin(LaneAdmin):

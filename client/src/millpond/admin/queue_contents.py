@@ -185,7 +185,7 @@ class _MessageFilter(NamedTuple):
     access: Access = "view"
     """Rate topics are included only if the caller has this access to them."""
     keys: frozenset[bytes] | None = None
-    """All partitions are searched for these, since a producer may have chosen any."""
+    """All leaders are asked where these are, since a producer may have chosen any partition."""
     only_awaiting_retry: bool = False
 
     def matches(self, message_id: str, listed: Listed) -> bool:
@@ -230,7 +230,7 @@ class QueueContents(QueueAdmin):
             group: The name of the queue's worker group.
             priority: Count only messages of this priority. `None` counts all priorities.
             keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons` and `blocked` to
-                the present messages with these keys. The call then reads the backlog.
+                the present messages with these keys. The call then reads the backlog of their partitions.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
@@ -275,6 +275,7 @@ class QueueContents(QueueAdmin):
             answer for key, answer in found.items() if group_in(key.topic, group) == group
         )
         reasons = reasons if counts["waiting"] or counts["dead"] > 0 else Counter()
+        with_waiting = [key for key, answer in found.items() if answer.waiting]
         if wanted.keys is not None:
             selected = await self._find_messages(topic, STATES, wanted)
             # A message that changes its state during the search is listed twice.
@@ -284,6 +285,7 @@ class QueueContents(QueueAdmin):
             reasons = Counter(it.listed.reason for it in latest.values() if it.listed.reason)
             unsettled = sorted((place for place, it in latest.items() if it.state != "dead"), reverse=True)
             oldest = dict(unsettled)  # a partition's lowest offset comes last
+            with_waiting = [key for key in with_waiting if key in oldest]
         questions = [OffsetQuestion(known[it.topic], it.partition, next_offset=oldest[it]) for it in oldest]
         ages = await list_offsets(self._connection, questions, deadline)
         asked = {queue.settings.order, *(member.order for member in members)}
@@ -291,7 +293,7 @@ class QueueContents(QueueAdmin):
         blocked: list[BlockedKey] = []
         if order is not None:
             with suppress(Forbidden):  # counting needs no permission to read
-                for key in (key for key, answer in found.items() if answer.waiting):
+                for key in with_waiting:
                     blocked += await self._find_blocked_keys(key, wanted, has_letters=key.topic in dead)
         return QueueDescription(
             topic=topic,
@@ -725,6 +727,15 @@ class QueueContents(QueueAdmin):
                 self._connection, wanted.group, self._partitions_of(names), wanted.deadline
             )
         known = self._connection.view.topics
+        searched = None
+        if wanted.keys is not None:
+            searched = await single_messages.partitions_with(
+                self._connection,
+                [*names, *dead_letters_of(names, known)],
+                wanted.group,
+                wanted.keys,
+                wanted.deadline,
+            )
         found = []
         for state in states:
             keys = [] if state == "dead" or letters_only else self._partitions_of(names)
@@ -732,7 +743,8 @@ class QueueContents(QueueAdmin):
                 keys = [key for key in keys if key == _parse_message_id(wanted.id)[0]]
             # The dead-letter topics are always searched: a redriven dead letter can be in any state.
             letters = self._partitions_of(dead_letters_of(names, known))
-            starts = await self._start_offsets([*keys, *letters], wanted)
+            keys = [key for key in (*keys, *letters) if searched is None or key in searched]
+            starts = await self._start_offsets(keys, wanted)
             for key, start in starts.items():
                 found.append(
                     await self._find_in_partition(key, state, start, wanted, has_letters=key in letters)

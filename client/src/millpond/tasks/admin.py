@@ -749,7 +749,7 @@ class TaskAdmin(JobCalls):
             jobs = [job for job in step.items if job is not None and chooses(job.info)]
             if dry_run:
                 count += len(jobs)
-            elif action == "retry":
+            elif action == "retry" and state != "retrying":  # a retrying job has kept its place
                 ordered += [job.info.id for job in jobs if job.info.is_ordered]
                 count += await self.change([job for job in jobs if not job.info.is_ordered], action)
             else:

@@ -339,6 +339,7 @@ class JobScans:
         # Failed jobs are changed through their dead letters, many in one call. After a redrive, the worker
         # that gets the message opens the job again.
         letters: dict[str, list[Stored]] = {}
+        delayed: dict[str, list[Stored]] = {}
         retried = []
         unfinished = []
         for job in jobs:
@@ -346,11 +347,15 @@ class JobScans:
             uses_letter = action == "purge" or (action == "retry" and not job.info.is_ordered)
             if uses_letter and job.info.state == "failed" and job.record is not None:
                 letters.setdefault(job.topic, []).append(job.record)
+            elif action == "retry" and job.info.state == "retrying" and job.record is not None:
+                delayed.setdefault(job.topic, []).append(job.record)
             elif action == "retry" and (job.info.is_final or job.info.state == "retrying"):
                 retried.append(job.info.id)
             elif action == "cancel" and not job.info.is_final:
                 unfinished.append(job)
         count = await retry_in_order(self._jobs, retried)
+        for topic, records in delayed.items():
+            count += await self._admin.retry_seen(topic, records)
         for topic, records in letters.items():
             count += await self._admin.change_messages(
                 topic, records, "purge" if action == "purge" else "redrive", spare_redriven=True

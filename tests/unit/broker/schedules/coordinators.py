@@ -94,6 +94,12 @@ class Schedules:
             throttle=BacklogThrottle(),
         )
 
+    async def listed(self):
+        """The leading coordinator's messages for TARGET."""
+        coordinator = await self.leading()
+        entries = await coordinator.first_entries(TARGET, 1000, awaits_commits=False)
+        return [listed for entry in entries if (listed := await coordinator.listed(entry)) is not None]
+
     async def leading(self):
         async with asyncio.timeout(10):
             while True:

@@ -214,7 +214,7 @@ async def test_a_schedule_in_a_time_zone_that_this_broker_lacks_waits_alone(monk
         made.clock.ahead_ms = 6 * 60_000
         await made.schedule(b"b", sequence=1)
         await made.until_produced(b"b")
-        (listed,) = await (await made.leading()).list(TARGET, 10)
+        (listed,) = await made.listed()
         assert "no time zone 'Europe/Berlin'" in listed.reason
         assert await made.cancel("tick")
 
@@ -294,7 +294,7 @@ async def test_a_clock_that_is_hours_behind_repeats_no_run():
         assert coordinator.host.messages.recurring_entries() == [entry]
         await made.schedule(b"b", sequence=1, **cron)
         (declared,) = coordinator.host.messages.recurring_entries()
-        (listed,) = await coordinator.list(TARGET, 10)
+        (listed,) = await made.listed()
         assert declared.when == entry.when
         assert 0 < listed.message.last_run_ms < listed.message.due_ms
 
@@ -314,7 +314,7 @@ async def test_messages_without_a_key_are_set_aside_once_their_topic_is_compacte
         await until(lambda: pending.backlog_of(0).aside == 1)
         made.topics.refusal = lambda _producer: None
         await made.until_produced(b"b")
-        (listed,) = await (await made.leading()).list(TARGET, 10)
+        (listed,) = await made.listed()
         assert "no key" in listed.reason
 
 
@@ -352,7 +352,7 @@ async def test_a_message_that_its_topic_does_not_take_any_more_waits_alone_and_s
         made.cluster.propose(SetTopicConfig(TARGET, (("record_bytes_max", "1000"),), ()))
         made.clock.ahead_ms = 2 * SOON_MS
         await made.until_produced(b"a")
-        (listed,) = await (await made.leading()).list(TARGET, 10)
+        (listed,) = await made.listed()
         assert "1000 bytes" in listed.reason
         made.cluster.propose(SetTopicConfig(TARGET, (), ("record_bytes_max",)))
         await made.until_produced(b"a", bytes(2000))

@@ -55,7 +55,7 @@ class Nobody:
 
 
 async def waiting(made):
-    return [each.message.value for each in await (await made.leading()).list(TARGET, 1000)]
+    return [each.message.value for each in await made.listed()]
 
 
 async def test_only_what_is_committed_is_produced_and_once_whoever_leads(monkeypatch):
@@ -115,7 +115,7 @@ async def test_a_run_that_was_produced_while_its_schedule_was_staged_is_not_prod
         made.clock.ahead_ms = staged.due_ms - made.clock.now_ms() + 1
         await until(lambda: b"old" in made.topics.produced)
         await end(made, FIRST)
-        (found,) = await (await made.leading()).list(TARGET, 10)
+        (found,) = await made.listed()
         assert (found.message.value, found.message.due_ms) == (b"new", staged.due_ms + 600_000)
 
 

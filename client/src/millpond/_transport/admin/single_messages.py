@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from millpond._core.admin.found_records import epoch_of, with_epoch
@@ -29,7 +29,7 @@ from millpond._transport.admin.work import (
 from millpond._transport.connection.connection import Connection
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import OperationTimeout
+from millpond.wire.errors import InvalidRequest, OperationTimeout
 from millpond.wire.records.batch import decode_batch, parse_batch
 from millpond.wire.records.record import Record, TopicPartition
 
@@ -39,6 +39,8 @@ DOUBT_SECONDS: Final = 0.2
 """The pause before a cancellation is repeated, while a new leader does not know who holds the message
 (rule Q3).
 """
+SEARCHED_KEYS_MAX: Final = 16
+"""More keys are likely to be in most partitions, so searching for them saves nothing."""
 WAIT_SECONDS_MAX: Final = 1.0
 """How long one request waits for the holder of a cancelled message, well within an attempt's time limit."""
 
@@ -77,6 +79,18 @@ async def find(
     await connection.until(lambda view: expected <= view.topics.keys(), deadline, "waiting for metadata")
     answers = await _ask(connection, dead_letters(topic, connection.view.topics), group, key, deadline)
     return with_letter(found, [_status_of(connection, *each) for each in answers.items()])
+
+
+async def partitions_with(
+    connection: Connection, topics: Sequence[str], group: str, keys: Collection[bytes], deadline: Deadline
+) -> set[TopicPartition] | None:
+    """Return the partitions that may have a queue's messages with these keys, or None if any may."""
+    if len(keys) > SEARCHED_KEYS_MAX:
+        return None
+    try:
+        return {place for key in keys for place in await _ask(connection, topics, group, key, deadline)}
+    except InvalidRequest:  # a backlog is longer than its index
+        return None
 
 
 async def count_ahead(
