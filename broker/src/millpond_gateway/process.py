@@ -110,9 +110,13 @@ async def run(
     """
     millpond.connect(bootstrap)  # only checks the settings
     async with AsyncExitStack() as stack:
-        services = []
+        services: list[_Service] = []
         budget = Budget()
-        make_api: Callable[..., Any] = partial(make_app, bootstrap=bootstrap)
+
+        def metrics() -> str:
+            return "".join(service.metrics() for service in services)
+
+        make_api: Callable[..., Any] = partial(make_app, bootstrap=bootstrap, metrics=metrics)
         for protocol, address, make in (("http", http, make_api), ("schemas", schemas, make_schema_app)):
             if address is None:
                 continue
@@ -153,6 +157,8 @@ class _Service(NamedTuple):
     address: str
     serving: Coroutine[Any, Any, None]
     stops: Sequence[Callable[[], None]]
+    metrics: Callable[[], str] = str
+    """Returns what the protocol adds to `/metrics`."""
 
 
 async def _open_mqtt_service(
@@ -186,7 +192,8 @@ async def _open_mqtt_service(
         origins=names,
     )
     await stack.enter_async_context(gateway)
-    return _Service("mqtt", _address_of(listener, mqtt.address), gateway.run_on(listener), (gateway.stop,))
+    address = _address_of(listener, mqtt.address)
+    return _Service("mqtt", address, gateway.run_on(listener), (gateway.stop,), gateway.prometheus)
 
 
 async def _open_kafka_service(

@@ -81,6 +81,7 @@ from millpond.wire.replies import is_built_in
 from millpond.wire.uptime import Span, Uptime
 
 if TYPE_CHECKING:
+    from millpond.producer import Producer
     from millpond.tasks import TaskAdmin
 
 __all__ = [
@@ -156,6 +157,7 @@ __all__ = [
     "is_reserved_name",
     "issuer_of",
     "jobs_of_batch",
+    "known_end",
     "latest_view",
     "lineage_of",
     "listening_socket",
@@ -168,6 +170,7 @@ __all__ = [
     "scram",
     "seek_with_epoch",
     "set_offsets",
+    "time_out_without_progress",
     "topic_mark_of",
     "transaction_delegate",
     "uncounted",
@@ -265,6 +268,20 @@ def position_epoch(consumer: Consumer[Any, Any], key: TopicPartition) -> int | N
     after a batch was returned, it is the epoch of that batch.
     """
     return consumer._position_epoch(key)  # noqa: SLF001 - applications need no epochs
+
+
+def known_end(consumer: Consumer[Any, Any], key: TopicPartition) -> int:
+    """Return where a partition ended in the latest response to a consumer, or -1."""
+    cursor = consumer._fetcher.cursors.get(key)  # noqa: SLF001 - applications ask the brokers for their lag
+    return -1 if cursor is None else cursor.high_watermark
+
+
+def time_out_without_progress(producer: Producer[Any, Any]) -> None:
+    """Let a producer's `delivery_timeout` count only the time without progress, for up to ten minutes.
+
+    A partition progresses when the broker acknowledges one of its batches, or holds one back for a quota.
+    """
+    producer._pipeline.sender.is_patient = True  # noqa: SLF001 - applications choose a long timeout instead
 
 
 async def seek_with_epoch(

@@ -236,6 +236,7 @@ class Schedules:
             message = scheduling.message_of(
                 view.topic_id, value_bytes, key_bytes, had, message_id=id or "", priority=priority, when=when
             )
+            scheduling.check_size(message, min(view.record_bytes_max, self._connection.view.batch_bytes_max))
             message.need = NEED_CODES[self._need]
             found = await (staging or self._scheduler).schedule(topic, message, deadline)
         tracer = self._connection.telemetry.tracer

@@ -161,5 +161,5 @@ async def test_who_has_to_sign_in_first_sends_only_small_requests(server, is_ref
         (REQUEST_BYTES_MAX + 1, True),
     ):
         client = await connected(server)
-        client.sends(struct.pack(">i", size))
+        client.sends(struct.pack(">ih", size, 18))
         assert client.is_closed is is_too_large, size

@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import QuotaExceeded
+from millpond.wire.errors.broker import HELD_BACK
 from millpond_broker.core.access.limits import LIMITS, WARNING
 from millpond_broker.core.access.rules import TENANT, Rights, prefix_of
 from millpond_broker.core.access.token_bucket import TokenBucket
@@ -146,7 +147,7 @@ class Meter:
     def why_held_back(self, rate: str) -> str:
         """Return the error text that tells a throttled caller which quota applies."""
         subjects = [account.subject for account in self._accounts if rate in account.token_buckets]
-        return f"held back by the quota {rate} of {' and '.join(map(repr, subjects))}"
+        return f"{HELD_BACK} {rate} of {' and '.join(map(repr, subjects))}"
 
     @contextmanager
     def connected(self) -> Iterator[None]:

@@ -158,8 +158,13 @@ class _DirectDispatch:
         await answer(scope, receive, send)
 
 
-def make_app(gateways: Gateways, callers: Callers, budget: Budget, bootstrap: str | None) -> ASGIApp:
-    """Return the application. It works for as long as the pool `gateways` is open."""
+def make_app(
+    gateways: Gateways, callers: Callers, budget: Budget, bootstrap: str | None, metrics: Callable[[], str]
+) -> ASGIApp:
+    """Return the application. It works for as long as the pool `gateways` is open.
+
+    `metrics` returns those of the process's other protocols.
+    """
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
         by_path.setdefault(operation.path, {})[operation.method] = operation
@@ -197,6 +202,7 @@ def make_app(gateways: Gateways, callers: Callers, budget: Budget, bootstrap: st
         exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )
     app.state.budget = budget
+    app.state.metrics = metrics
     app.state.sign_in = sign_in.Relay(bootstrap)
     return _DirectDispatch(app, direct)
 

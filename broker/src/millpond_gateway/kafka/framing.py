@@ -15,6 +15,8 @@ from millpond_gateway.kafka.apis import APIS
 from millpond_gateway.kafka.calls import Caller
 from millpond_gateway.kafka.connection import Connection
 from millpond_gateway.kafka.gateway import Gateway
+from millpond_gateway.kafka.protocol.oversized import PRODUCE_KEY, OversizedProduce
+from millpond_gateway.kafka.protocol.reading import Malformed
 from millpond_gateway.shared.budget import ALLOWANCE_BYTES, CROWDED_SECONDS
 from millpond_gateway.shared.listener import Link
 
@@ -29,7 +31,7 @@ STALLED_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 5.0
 """How often the time limits of all links are checked."""
 REQUEST_BYTES_MAX: Final = 16 << 20
-"""The largest request that is read."""
+"""The largest request that is kept. A larger Produce loses batches, and any other ends its connection."""
 UNAUTHENTICATED_BYTES_MAX: Final = 512 << 10
 """The largest request of a client that still has to authenticate, as in Kafka."""
 
@@ -48,6 +50,8 @@ class KafkaLink(Link):
         """When the first byte of that request arrived."""
         self._needed_bytes = 4
         """The length of that request with its size field; 4 until the size is known."""
+        self._oversized: OversizedProduce | None = None
+        """Replaces `_partial` for a request that exceeds REQUEST_BYTES_MAX."""
         self._received_at = self._loop.time()
         self._stalled_at: float | None = None
 
@@ -76,6 +80,9 @@ class KafkaLink(Link):
         if self._connection is None:
             return
         self._received_at = self._loop.time()
+        if self._oversized is not None:
+            self._shorten(self._connection, self._oversized, data)
+            return
         if not self._partial:
             self._split_requests(self._connection, data)
             return
@@ -92,6 +99,17 @@ class KafkaLink(Link):
         while len(data) - at >= 4:
             size = int.from_bytes(data[at : at + 4], signed=True)
             is_early = size > UNAUTHENTICATED_BYTES_MAX and connection.must_authenticate
+            if size > REQUEST_BYTES_MAX and not is_early:
+                key = data[at + 4 : at + 4 + len(PRODUCE_KEY)]
+                if len(key) < len(PRODUCE_KEY):
+                    self._needed_bytes = 4 + len(PRODUCE_KEY)
+                    break
+                if key == PRODUCE_KEY:
+                    self._partial = bytearray()
+                    self._partial_since = self._received_at
+                    self._oversized = OversizedProduce(size, REQUEST_BYTES_MAX)
+                    self._shorten(connection, self._oversized, bytes(data[at + 4 :]))
+                    return
             if is_early or not 0 <= size <= REQUEST_BYTES_MAX:
                 limit = f"{UNAUTHENTICATED_BYTES_MAX} before signing in" if is_early else REQUEST_BYTES_MAX
                 connection.end(f"its request would have {size} bytes, and the limit is {limit}")
@@ -107,6 +125,21 @@ class KafkaLink(Link):
             missing = self._needed_bytes - len(self._partial) if self._partial else 0
             connection.set_partial_bytes(len(self._partial), missing)
 
+    def _shorten(self, connection: Connection, request: OversizedProduce, data: bytes) -> None:
+        """Read on in an oversized request, and pass on what is left of it at its end."""
+        try:
+            following = request.feed(data)
+        except Malformed as error:
+            connection.end(error)
+            return
+        kept = len(request.kept)
+        if request.missing:
+            connection.set_partial_bytes(kept, min(request.missing, REQUEST_BYTES_MAX + 1 - kept))
+            return
+        self._oversized = None
+        connection.received(bytes(request.kept))
+        self._split_requests(connection, following)
+
     def pause_writing(self) -> None:
         self._stalled_at = self._loop.time()
         if self._connection is not None:
@@ -119,6 +152,7 @@ class KafkaLink(Link):
 
     def close(self) -> None:
         super().close()
+        self._oversized = None
         self._partial = bytearray()
         if self._connection is not None:
             self._connection.set_partial_bytes(0)
@@ -138,7 +172,7 @@ class KafkaLink(Link):
                 self.abort()
         elif not (self._connection.is_idle and self.is_reading):
             self._received_at = self._partial_since = now  # the client is waiting for the gateway
-        elif self._partial and now > self._partial_since + (
+        elif (self._partial or self._oversized) and now > self._partial_since + (
             CROWDED_SECONDS if is_crowded else ARRIVE_SECONDS
         ):
             self._connection.end("its request did not arrive in time")

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final, Self
 
+from millpond.gateways import family, sample
 from millpond_gateway.mqtt.framing import MqttLink
 from millpond_gateway.mqtt.queues import WorkQueues
 from millpond_gateway.mqtt.session_pools import Options, SessionPools
@@ -58,6 +59,13 @@ class MqttGateway:
         """Serve until `stop`."""
         async with self._listener.accepting(port):
             await self._stopping.wait()
+
+    def prometheus(self) -> str:
+        """Return the gateway's metrics in Prometheus' text format."""
+        name = "mqtt_delivery_lag_seconds"
+        about = "How long stored messages wait until the slowest MQTT gateway offers them to subscribers."
+        lag_s = max((runner.lag_s for runner in self._pools), default=0.0)
+        return family(name, "gauge", about) + sample(name, round(lag_s, 1))
 
     def stop(self) -> None:
         """Stop accepting clients, and disconnect those that are connected. Their sessions are stored, so that

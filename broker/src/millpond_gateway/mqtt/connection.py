@@ -6,6 +6,9 @@ in the order in which they came. When the client closes its side, or opens a new
 ends only after it has handled its backlog. After a malformed or rejected packet, it first acknowledges the
 messages that are being stored: the client would otherwise resend them with that packet on every connection.
 
+While a gateway delivers late, each message for the log waits in the backlog for the client's previous one.
+That slows the clients that send most, and hardly delays the others.
+
 `framing` creates the connection and passes it the client's bytes. `session_pool`, `routing.shares` and the
 queues pass it the messages for the client.
 """
@@ -80,6 +83,10 @@ RELEASE_SECONDS: Final = 5.0
 """How long a client with a rejected message gets to finish the QoS 2 exchanges of its other messages."""
 STORING_BYTES_MAX: Final = 4 << 20
 """Reading also pauses while more than this many bytes of messages are being stored, or wait."""
+MESSAGE_BYTES: Final = 256
+"""What a packet counts for in the gateway's budget, besides its payload."""
+PACE_SECONDS: Final = 0.25
+"""The time between two messages of a client, while another gateway is far behind with its deliveries."""
 PUBACK: Final = b"\x40\x02"
 PUBREC: Final = b"\x50\x02"
 """The first bytes of a successful PUBACK and PUBREC. The packet id follows."""
@@ -142,6 +149,8 @@ class Connection:
         """
         self._storing_bytes = 0
         self._is_storing = False
+        self._paced_until = 0.0
+        """While another gateway is far behind, the earliest time for the client's next message."""
         self._has_lost = False
         """Whether a warning has been logged that this client's messages are not stored."""
         self._rejection: Answer | None = None
@@ -247,7 +256,8 @@ class Connection:
             or self._is_stalled
         )
         arrived, missing = (0, 0) if self.is_ended or self._is_input_over else self._reader.partial
-        self._link.regulate(self._storing_bytes + backlog_bytes + arrived, missing, is_busy=is_busy)
+        handled = self._storing_bytes + backlog_bytes + MESSAGE_BYTES * (len(self._storing) + len(backlog))
+        self._link.regulate(handled + arrived, missing, is_busy=is_busy)
 
     def _start_backlog(self, packet: Packet | Malformed) -> None:
         """Start a backlog with this packet, and a task that handles the backlog in order."""
@@ -414,6 +424,8 @@ class Connection:
         if type(packet) is Publish and self._pool is not None:
             if self.session.incoming.must_wait(packet) or self._could_overtake(packet):
                 return False
+            if self._pool.is_behind and self._adds_to_lag(packet):
+                return False
             self._handle_publish(packet)
             return True
         match packet:
@@ -448,6 +460,9 @@ class Connection:
     async def _handle_with_cluster(self, packet: Packet) -> None:
         """Handle a packet that has to wait for the cluster. The client's earlier messages come first."""
         await self._wait_for_earlier_messages()
+        if type(packet) is Publish and self.pool.is_other_behind and self._adds_to_lag(packet):
+            await asyncio.sleep(self._paced_until - self._loop.time())
+            self._paced_until = self._loop.time() + PACE_SECONDS
         if self.is_ended:
             return
         match packet:
@@ -598,6 +613,12 @@ class Connection:
         if self._is_storing:
             return True
         return path is Path.LIVE and logged is not None and not self.pool.log.has_dispatched(*logged)
+
+    def _adds_to_lag(self, publish: Publish) -> bool:
+        """Whether a message goes through the log, and may be held back. A client that has left cannot be
+        slowed any more, and its last messages have only LEAVE_SECONDS.
+        """
+        return path_of(publish, is_persistent=False) is Path.LOG and not self._is_input_over
 
     def _handle_publish(self, packet: Publish) -> None:
         """Store a message, or forward one with QoS 0."""

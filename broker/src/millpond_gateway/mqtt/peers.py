@@ -37,6 +37,8 @@ class _PoolState(NamedTuple):
     shares: Collection[str] = ()
     epochs: tuple[int, ...] = ()
     """The leader epoch of each offset in `settled`. Older gateways send no epochs."""
+    lag_s: float = 0.0
+    """The pool's highest delivery lag since its previous heartbeat."""
 
 
 class Peers:
@@ -94,6 +96,11 @@ class Peers:
         """Return the leader epochs that belong to a pool's settled offsets."""
         return (self._members.value_of(pool_id) or _PoolState()).epochs
 
+    @property
+    def highest_lag_s(self) -> float:
+        """The highest delivery lag among the other pools."""
+        return max((state.lag_s for _, state in self._members.live_members()), default=0.0)
+
     def pools_with_share(self, share: str) -> list[str]:
         """Return the other pools whose clients have this shared subscription."""
         return [pool_id for pool_id, state in self._members.live_members() if share in state.shares]
@@ -130,12 +137,14 @@ class Peers:
 
 
 def encode_heartbeat(
-    settled: tuple[int, ...], shares: Collection[str], epochs: tuple[int, ...] = ()
+    settled: tuple[int, ...], shares: Collection[str], epochs: tuple[int, ...] = (), lag_s: float = 0.0
 ) -> bytes:
     """Encode a pool's heartbeat."""
     state: dict[str, object] = {"settled": settled, "shares": sorted(shares)}
     if epochs:
         state["epochs"] = epochs
+    if lag_s:
+        state["lag"] = lag_s
     return json.dumps(state, separators=(",", ":")).encode()
 
 
@@ -146,6 +155,7 @@ def _decode_heartbeat(value: bytes) -> _PoolState:
             tuple(found.get("settled", ())),
             frozenset(found.get("shares", ())),
             tuple(found.get("epochs", ())),
+            float(found.get("lag", 0.0)),
         )
     except (ValueError, AttributeError, TypeError):
         return _PoolState()  # a later version may use another format; its pool is alive all the same

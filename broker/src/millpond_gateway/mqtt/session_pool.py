@@ -71,6 +71,12 @@ CHECK_SECONDS: Final = 0.5
 """How often the clients' keep-alives and stalled sockets are checked."""
 CLOSE_SECONDS: Final = 3.0
 """How long each step of a shutdown may take if the cluster is unreachable."""
+BEHIND_SECONDS: Final = 0.25
+"""With this delivery lag, each of the pool's publishers has only one undispatched message at a time."""
+FAR_BEHIND_SECONDS: Final = 1.0
+"""With this delivery lag, the other pools slow their publishers too."""
+WARN_LAG_SECONDS: Final = 3.0
+WARN_EVERY_SECONDS: Final = 60.0
 TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
 TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     MESSAGES: (PARTITIONS, {}),
@@ -120,6 +126,12 @@ class SessionPool:
         """The tasks that close the sessions of clients that have left."""
         self._has_others = False
         """Whether another pool may be alive, and so may need this pool's messages with QoS 0."""
+        self._lag_s = 0.0
+        """This pool's delivery lag, as its heartbeat reports it."""
+        self._lag_warning_at = 0.0
+        """The earliest time for the next warning about that lag."""
+        self.is_other_behind = False
+        """Whether another pool is far behind."""
         self._beats = 0
         """How many calls of `_send_heartbeat` there have been since a heartbeat was last stored."""
         self._said: bytes = b""
@@ -240,6 +252,16 @@ class SessionPool:
         return self._log
 
     @property
+    def is_behind(self) -> bool:
+        """Whether publishers have to slow down, because this pool or another delivers late."""
+        return self.is_other_behind or self._log.lag.seconds > BEHIND_SECONDS
+
+    @property
+    def highest_lag_s(self) -> float:
+        """The highest delivery lag of all pools in about the last second."""
+        return max(self._lag_s, self._peers.highest_lag_s)
+
+    @property
     def is_busy(self) -> bool:
         """Whether the pool has clients, or is still storing the session and will of one that left."""
         return self._is_open and bool(self.sessions.connected or self._leaving)
@@ -305,6 +327,8 @@ class SessionPool:
             # A new pool has appeared. It is answered at once, even if our heartbeat has not changed.
             self._said = b""
             self._send_heartbeat_soon()
+        if kind == POOL:
+            self.is_other_behind = self._peers.highest_lag_s > FAR_BEHIND_SECONDS
 
     async def _enforce_client_timeouts(self) -> None:
         """Disconnect clients whose keep-alive has run out, or that have stopped reading."""
@@ -321,6 +345,7 @@ class SessionPool:
         while True:
             await asyncio.sleep(BEAT_SECONDS)
             self._has_others = self._peers.may_have_others
+            self._update_lag()
             try:
                 for table in self._tables:
                     len(table)  # raises once the table has stopped
@@ -332,6 +357,16 @@ class SessionPool:
                     await self._retained.remove_expired(now_ms())
             except* MillpondError as errors:
                 _log.warning("MQTT sessions cannot be stored for now: %s", errors.exceptions[0])
+
+    def _update_lag(self) -> None:
+        self._lag_s = round(self._log.lag.take_peak(), 1)
+        if self._lag_s >= WARN_LAG_SECONDS and self._loop.time() >= self._lag_warning_at:
+            self._lag_warning_at = self._loop.time() + WARN_EVERY_SECONDS
+            _log.warning(
+                "MQTT messages reach this gateway's subscribers %.1f s late, so publishers are slowed down;"
+                " give it more CPU, or spread the subscribers over more gateways",
+                self._lag_s,
+            )
 
     async def _send_heartbeat(self) -> None:
         """Store how far this pool's persistent sessions have come, as a heartbeat.
@@ -357,7 +392,7 @@ class SessionPool:
         for client in kept:
             if not client.session.is_apart:
                 settled = list(map(min, settled, client.session.resume_offsets(settled)))
-        value = encode_heartbeat(tuple(settled), self._shares.names, epochs)
+        value = encode_heartbeat(tuple(settled), self._shares.names, epochs, self._lag_s)
         self._beats += 1
         if value != self._said or self._beats >= BEATS_MAX:
             self._said = value
@@ -370,6 +405,9 @@ class SessionPool:
         """The `Dispatch` of the log. A message first waits for any forwarded message with QoS 0 that its
         publisher sent earlier.
         """
+        if self._has_others and self._lag_s <= FAR_BEHIND_SECONDS < self._log.lag.seconds:
+            self._lag_s = self._log.lag.seconds
+            self._send_heartbeat_soon()
         since_ms = now_ms() - FORWARDED_MS
         for message, wanted in messages_of(batch, self._routes.for_topic):
             if message.after and message.at_ms > since_ms and not self._live.has_passed(message.after):

@@ -86,6 +86,11 @@ class SessionPoolRunner:
         """Whether the pool has clients."""
         return self._pool is not None and self._pool.is_busy
 
+    @property
+    def lag_s(self) -> float:
+        """The highest delivery lag that the pool knows of."""
+        return 0.0 if self._pool is None else self._pool.highest_lag_s
+
     async def wait_for_pool(self) -> SessionPool:
         """Wait until the pool is open. Raises MillpondError if that takes too long, or it never will be."""
         try:

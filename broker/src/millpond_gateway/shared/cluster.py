@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
-from millpond.gateways import NoToken, ScramExchange, SharedToken, scram, view_of
+from millpond.gateways import NoToken, ScramExchange, SharedToken, scram, time_out_without_progress, view_of
 from millpond_gateway.shared.credential import ANONYMOUS, Credential, has_certificate
 from millpond_gateway.shared.pool import Admit, pool_full_error
 
@@ -122,6 +122,7 @@ class Cluster:
             if self._checks_identity:
                 await _check_principal(client, shared)
             producer = await client.producer(delivery_timeout=self._delivery_s)
+            time_out_without_progress(producer)
             if admit():
                 unless_admitted.pop_all()
                 self._client = client

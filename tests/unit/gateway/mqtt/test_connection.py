@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from millpond import Ack
 from millpond.errors import (
     BrokerNotReady,
     DeliveryTimeout,
@@ -74,6 +75,8 @@ def connected(link: Link, background: Background, version: Version, publish, opt
     client._reader.version = version
     client._pool = SimpleNamespace(
         publish=publish,
+        is_behind=False,
+        is_other_behind=False,
         answer_of=lambda answer: answer,
         on_client_left=lambda *_, **__: None,
         rejections=SimpleNamespace(report=lambda *_: None),
@@ -228,3 +231,27 @@ async def test_an_unfinished_packet_ends_its_connection_only_if_others_wait_for_
         client.enforce_timeouts(client.heard_at + CROWDED_SECONDS + 1)
         assert client.is_ended is is_ended
         client.lost()
+
+
+@pytest.mark.parametrize(("is_behind", "in_flight"), [(False, 20), (True, 1)])
+async def test_while_delivery_is_behind_a_publisher_has_one_undispatched_message(is_behind, in_flight):
+    published, dispatched, counts = [], [0], []
+
+    async def stored(offset: int) -> Ack:
+        return Ack("mqtt.messages", 0, offset, 0)
+
+    def publish(_client: Connection, message: Publish):
+        published.append(message.packet_id)
+        counts.append(len(published) - dispatched[0])
+        return stored(len(published) - 1)
+
+    async def dispatch(_partition: int, offset: int) -> None:
+        dispatched[0] = offset
+
+    async with Background() as background:
+        client = connected(Link(), background, V3, publish, Options())
+        client.pool.is_behind, client.pool.answer_of = is_behind, lambda _: Answer()
+        client.pool.log = SimpleNamespace(wait_until_dispatched=dispatch)
+        client.received(b"".join(encode(Publish("t", b"x", 1, packet_id=n), V3) for n in range(1, 21)))
+    client.lost()
+    assert (published, max(counts)) == (list(range(1, 21)), in_flight)

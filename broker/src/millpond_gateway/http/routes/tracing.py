@@ -190,9 +190,9 @@ async def count_traces(gateway: Gateway, call: HttpCall) -> TraceStats:
     )
 
 
-async def metrics(gateway: Gateway, _call: HttpCall) -> Response:
+async def metrics(gateway: Gateway, call: HttpCall) -> Response:
     """Tell Prometheus what this gateway has sent and received, how fast, and what has failed."""
-    text = (await gateway.cluster.client()).stats().prometheus()
+    text = (await gateway.cluster.client()).stats().prometheus() + call.request.app.state.metrics()
     return Response(text, media_type="text/plain")
 
 

@@ -41,6 +41,7 @@ from millpond_gateway.kafka.large import TimeSlice
 from millpond_gateway.kafka.protocol.batch_limits import LARGEST, SMALL, BatchTooLarge
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.protocol.oversized import was_cut
 from millpond_gateway.kafka.protocol.reading import Malformed
 from millpond_gateway.kafka.protocol.records import from_kafka, header_of, refused_records
 from millpond_gateway.kafka.sequences import UnwrittenBatches
@@ -169,6 +170,8 @@ async def _start_write(
     """Convert one partition's batch and start writing it. Returns the pending write, or the error outcome."""
     try:
         data = partition.records or b""
+        if was_cut(data):
+            return _Outcome(ErrorCode.message_too_large, text="the batch does not fit into a request")
         header = header_of(data)
         name = BatchProducer(header.producer_id, header.producer_epoch, header.base_sequence)
         if header.producer_id < 0:

@@ -24,9 +24,10 @@ from typing import Any, Final
 import millpond
 from millpond import Ack, TopicPartition
 from millpond.errors import OffsetOutOfRange
-from millpond.gateways import epoch_end, find_topic, lineage_of, position_epoch, topic_mark_of
+from millpond.gateways import epoch_end, find_topic, known_end, lineage_of, position_epoch, topic_mark_of
 from millpond_gateway.mqtt.messages import Message, message_of
 from millpond_gateway.mqtt.routing.filters import BYTES_MAX, is_topic
+from millpond_gateway.mqtt.routing.lag import DeliveryLag
 
 MESSAGES: Final = "mqtt.messages"
 PARTITIONS: Final = 8
@@ -34,6 +35,8 @@ RECENT_BYTES_MAX: Final = 32 << 20
 """The size of the cache of recent batches, for clients that were offline for a moment."""
 PART_RECORDS: Final = 200
 """Larger batches are dispatched in parts of this many records."""
+TURN_SECONDS_MAX: Final = 0.2
+"""The longest that dispatching goes on before other tasks run."""
 PASSED_SECONDS: Final = 2.0
 """How long `wait_until_dispatched` waits at most."""
 RECORD_BYTES: Final = 200
@@ -99,6 +102,7 @@ class Log:
         """Partition and size of each recent batch, the oldest first."""
         self._recent_bytes = 0
         self._advanced = asyncio.Event()
+        self.lag: Final = DeliveryLag()
         self._is_read = True
         """Whether this pool reads the log. False after `open_for_writing`."""
 
@@ -124,9 +128,15 @@ class Log:
         self._ensure_partition(len((await find_topic(self._client, MESSAGES)).partitions) - 1)
 
     async def follow(self) -> None:
-        """Dispatch each new batch, until the consumer is closed."""
+        """Dispatch each new batch, until the consumer is closed.
+
+        After other tasks have run, it continues for as long as they took. With one part for each iteration of
+        the event loop, a few hundred publishers would store far more than is dispatched.
+        """
         if not self._is_read:
             return
+        now = asyncio.get_running_loop().time
+        yield_at = 0.0
         async for whole in self._consumer.batches():
             self._ensure_partition(whole.partition)
             epoch = self._consumer_epoch(whole.partition)
@@ -134,12 +144,20 @@ class Log:
                 start = whole.offsets[0] if len(whole) else whole.next_offset
                 self._begin_epoch(whole.partition, epoch, start)
             for batch in _split_batch(whole):
+                self.lag.record_dispatch(batch.partition, batch.next_offset - 1, now(), self._known_ends)
                 async for part in dispatch_in_parts(batch, self._dispatch):
                     self.ends[part.partition] = part.next_offset
                     self._cache_batch(part)
                     self._advanced.set()
-                if batch.next_offset < whole.next_offset:
+                if batch.next_offset < whole.next_offset and (paused_at := now()) >= yield_at:
                     await asyncio.sleep(0)
+                    yield_at = now() + min(now() - paused_at, TURN_SECONDS_MAX)
+
+    def _known_ends(self) -> list[int]:
+        return [
+            max(stored, known_end(self._consumer, TopicPartition(MESSAGES, partition)))
+            for partition, stored in enumerate(self.stored)
+        ]
 
     def _begin_epoch(self, partition: int, epoch: int, start: int) -> None:
         """Note that a partition goes on at `start` with a new leader, and cut the offsets beyond that."""
@@ -149,6 +167,7 @@ class Log:
                 self._epoch_ends[number, earlier] = min(end, start)
         self._remember_epoch_end(partition, self.epochs[partition], start)
         self.epochs[partition] = epoch
+        self.lag.forget_ends()
         self._new_epoch_at_ms[partition] = time.time_ns() // 1_000_000
         self._awaited_in_vain.pop(partition, None)
         if self.ends[partition] > start:
@@ -214,6 +233,7 @@ class Log:
             self.stored.append(0)
             self.epochs.append(NO_EPOCH)
             self._recent.append(deque())
+            self.lag.forget_ends()
 
     def _cache_batch(self, batch: Batch) -> None:
         size = BATCH_BYTES + sum(map(len, filter(None, batch.values))) + RECORD_BYTES * len(batch)

@@ -116,6 +116,8 @@ class PartitionQueue:
         """The partition epoch in the latest metadata."""
         self.not_before = 0.0
         """The earliest time of the next attempt."""
+        self.progress_at = -math.inf
+        """When a batch was last acknowledged, or held back by a quota."""
         self.response_s = math.inf
         """How long the latest acknowledgement took; see `backpressure`."""
         self.failures = 0

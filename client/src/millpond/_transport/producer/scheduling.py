@@ -41,6 +41,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     Outcome,
     OutOfOrderSequence,
+    RecordTooLarge,
     UnknownTopic,
     caused,
 )
@@ -99,6 +100,14 @@ def message_of(
         value=value,
         headers=[pb.ScheduledHeader(name=name, value=data) for name, data in headers.multi_items()],
     )
+
+
+def check_size(message: pb.MessageToSchedule, limit_bytes: int) -> None:
+    """Raise RecordTooLarge. A broker would drop a very large request without naming the reason."""
+    size = len(message.value) + len(message.key)
+    size += sum(len(header.name.encode()) + len(header.value) for header in message.headers)
+    if size > limit_bytes:
+        raise RecordTooLarge(size_bytes=size, limit_bytes=limit_bytes)
 
 
 def cancellation_of(topic_id: bytes, message_id: str) -> pb.MessageToSchedule:

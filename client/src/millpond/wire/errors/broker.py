@@ -5,6 +5,9 @@ from __future__ import annotations
 from millpond.wire.errors.base import MillpondError, Outcome
 from millpond.wire.errors.codes import ErrorCode
 
+HELD_BACK = "held back by the quota"
+"""How the reason of a BrokerNotReady begins if the caller only has to wait for its rate quota."""
+
 
 class BrokerNotReady(
     MillpondError,
