@@ -34,8 +34,9 @@ def test_a_huge_scheduled_message_is_too_large(cluster: LocalCluster, gateway: G
         with pytest.raises(RecordTooLarge) as refused:
             producer.schedule(topic, bytes(100 << 20), delay=60)
         assert refused.value.size_bytes == 100 << 20
-    answer = gateway.call("POST", f"/v1/topics/{topic}/messages?as=value&delay=60", bytes(15 << 20))
-    assert (answer.status, answer.error["code"]) == (413, "RECORD_TOO_LARGE")
+    for size in 15 << 20, 100 << 20:
+        answer = gateway.call("POST", f"/v1/topics/{topic}/messages?as=value&delay=60", bytes(size))
+        assert (answer.status, answer.error["code"]) == (413, "RECORD_TOO_LARGE")
 
 
 def test_a_huge_kafka_message_is_too_large_and_its_connection_stays_usable(cluster: LocalCluster):

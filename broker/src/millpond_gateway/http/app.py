@@ -271,7 +271,9 @@ def error_response(request: Request, error: MillpondError | Refusal) -> Response
     headers = {}
     if status in (429, 503):
         headers["Retry-After"] = RETRY_AFTER_SECONDS
-    if status in (408, 413):
+    # Many clients read the response only after they have sent their whole body, so `server` discards the rest
+    # of one that is too large. A client that expects 100 Continue may not send it at all.
+    if status == 408 or (status == 413 and header_of(request, b"expect") is not None):
         headers["Connection"] = "close"  # the rest of the body is not read
     response = Response(encode({"error": error_object(error)}), status, headers, "application/json")
     if status == 401:

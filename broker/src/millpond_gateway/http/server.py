@@ -47,7 +47,7 @@ _HOOKS: Final = (
 )
 """The methods of uvicorn's connection that `_Connection` overrides. If one were renamed, it would go unused.
 """
-_FIELDS: Final = ("parser", "loop", "transport", "scope", "headers", "url")
+_FIELDS: Final = ("parser", "loop", "transport", "scope", "headers", "url", "cycle")
 """The fields of uvicorn's connection that `_Connection` reads or replaces."""
 
 
@@ -163,7 +163,7 @@ class _Connection(HttpToolsProtocol):
     parser: _Parser
     _late: asyncio.TimerHandle | None = None
     """The timer that closes the connection if the first request does not begin in time, or if a request's
-    headers do not arrive in time. None while neither is awaited.
+    headers or the rest of a discarded body do not arrive in time. None while none of these is awaited.
     """
     _is_in_head = False
     """Whether the headers of a request have begun to arrive."""
@@ -248,6 +248,9 @@ class _Connection(HttpToolsProtocol):
     def on_response_complete(self) -> None:
         self._joining.flush()  # the answer to HEAD has no body that would send its head
         super().on_response_complete()
+        is_discarding_body = self.cycle.response_complete and self.cycle.more_body
+        if is_discarding_body and self._late is None and not self.transport.is_closing():
+            self._late = self._timers.call_later(IDLE_SECONDS, self.transport.close)
 
     def _cancel_header_timeout(self) -> None:
         if self._late is not None:

@@ -85,8 +85,6 @@ STORING_BYTES_MAX: Final = 4 << 20
 """Reading also pauses while more than this many bytes of messages are being stored, or wait."""
 MESSAGE_BYTES: Final = 256
 """What a packet counts for in the gateway's budget, besides its payload."""
-PACE_SECONDS: Final = 0.25
-"""The time between two messages of a client, while another gateway is far behind with its deliveries."""
 PUBACK: Final = b"\x40\x02"
 PUBREC: Final = b"\x50\x02"
 """The first bytes of a successful PUBACK and PUBREC. The packet id follows."""
@@ -150,7 +148,7 @@ class Connection:
         self._storing_bytes = 0
         self._is_storing = False
         self._paced_until = 0.0
-        """While another gateway is far behind, the earliest time for the client's next message."""
+        """The earliest time for the client's next message, while its pool has a pace."""
         self._has_lost = False
         """Whether a warning has been logged that this client's messages are not stored."""
         self._rejection: Answer | None = None
@@ -460,9 +458,9 @@ class Connection:
     async def _handle_with_cluster(self, packet: Packet) -> None:
         """Handle a packet that has to wait for the cluster. The client's earlier messages come first."""
         await self._wait_for_earlier_messages()
-        if type(packet) is Publish and self.pool.is_other_behind and self._adds_to_lag(packet):
+        if type(packet) is Publish and self.pool.pace_s and self._adds_to_lag(packet):
             await asyncio.sleep(self._paced_until - self._loop.time())
-            self._paced_until = self._loop.time() + PACE_SECONDS
+            self._paced_until = self._loop.time() + self.pool.pace_s
         if self.is_ended:
             return
         match packet:

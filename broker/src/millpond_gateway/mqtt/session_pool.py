@@ -51,6 +51,7 @@ from millpond_gateway.mqtt.queue_port import SUCCESS, Answer, Delivery, Gone, Qu
 from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_publish, may_subscribe, session_name
 from millpond_gateway.mqtt.routing.catching_up import CatchingUp
 from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, parse_shared_filter
+from millpond_gateway.mqtt.routing.lag import BEHIND_SECONDS, FAR_BEHIND_SECONDS, PACE_SECONDS_MAX, eased
 from millpond_gateway.mqtt.routing.live import LIVE, LiveForwarder
 from millpond_gateway.mqtt.routing.live import PARTITIONS as LIVE_PARTITIONS
 from millpond_gateway.mqtt.routing.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
@@ -71,10 +72,6 @@ CHECK_SECONDS: Final = 0.5
 """How often the clients' keep-alives and stalled sockets are checked."""
 CLOSE_SECONDS: Final = 3.0
 """How long each step of a shutdown may take if the cluster is unreachable."""
-BEHIND_SECONDS: Final = 0.25
-"""With this delivery lag, each of the pool's publishers has only one undispatched message at a time."""
-FAR_BEHIND_SECONDS: Final = 1.0
-"""With this delivery lag, the other pools slow their publishers too."""
 WARN_LAG_SECONDS: Final = 3.0
 WARN_EVERY_SECONDS: Final = 60.0
 TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
@@ -130,8 +127,8 @@ class SessionPool:
         """This pool's delivery lag, as its heartbeat reports it."""
         self._lag_warning_at = 0.0
         """The earliest time for the next warning about that lag."""
-        self.is_other_behind = False
-        """Whether another pool is far behind."""
+        self.pace_s = 0.0
+        """The least time between two messages of a publisher, while another pool is or was far behind."""
         self._beats = 0
         """How many calls of `_send_heartbeat` there have been since a heartbeat was last stored."""
         self._said: bytes = b""
@@ -254,7 +251,7 @@ class SessionPool:
     @property
     def is_behind(self) -> bool:
         """Whether publishers have to slow down, because this pool or another delivers late."""
-        return self.is_other_behind or self._log.lag.seconds > BEHIND_SECONDS
+        return self.pace_s > 0 or self._log.lag.seconds > BEHIND_SECONDS
 
     @property
     def highest_lag_s(self) -> float:
@@ -327,8 +324,8 @@ class SessionPool:
             # A new pool has appeared. It is answered at once, even if our heartbeat has not changed.
             self._said = b""
             self._send_heartbeat_soon()
-        if kind == POOL:
-            self.is_other_behind = self._peers.highest_lag_s > FAR_BEHIND_SECONDS
+        if kind == POOL and self._peers.highest_lag_s > FAR_BEHIND_SECONDS:
+            self.pace_s = PACE_SECONDS_MAX
 
     async def _enforce_client_timeouts(self) -> None:
         """Disconnect clients whose keep-alive has run out, or that have stopped reading."""
@@ -359,6 +356,8 @@ class SessionPool:
                 _log.warning("MQTT sessions cannot be stored for now: %s", errors.exceptions[0])
 
     def _update_lag(self) -> None:
+        if self._peers.highest_lag_s <= FAR_BEHIND_SECONDS:
+            self.pace_s = eased(self.pace_s)
         self._lag_s = round(self._log.lag.take_peak(), 1)
         if self._lag_s >= WARN_LAG_SECONDS and self._loop.time() >= self._lag_warning_at:
             self._lag_warning_at = self._loop.time() + WARN_EVERY_SECONDS

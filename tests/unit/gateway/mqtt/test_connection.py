@@ -76,7 +76,7 @@ def connected(link: Link, background: Background, version: Version, publish, opt
     client._pool = SimpleNamespace(
         publish=publish,
         is_behind=False,
-        is_other_behind=False,
+        pace_s=0.0,
         answer_of=lambda answer: answer,
         on_client_left=lambda *_, **__: None,
         rejections=SimpleNamespace(report=lambda *_: None),

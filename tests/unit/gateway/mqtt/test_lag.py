@@ -1,7 +1,7 @@
 """A pool measures how late it dispatches, and its heartbeat tells the others."""
 
 from millpond_gateway.mqtt.peers import Peers, encode_heartbeat
-from millpond_gateway.mqtt.routing.lag import DeliveryLag
+from millpond_gateway.mqtt.routing.lag import PACE_SECONDS_MAX, DeliveryLag, eased
 
 
 def test_the_lag_counts_from_when_a_message_was_first_known():
@@ -21,6 +21,13 @@ def test_a_pool_that_dispatches_nothing_is_not_behind():
     for now in 0.0, 5.0:
         lag.record_dispatch(0, 0, now, lambda: [100])
     assert [(lag.take_peak(), lag.seconds) for _ in range(2)] == [(5.0, 5.0), (0.0, 0.0)]
+
+
+def test_the_pace_eases_in_steps_until_there_is_none():
+    paces = [PACE_SECONDS_MAX]
+    while paces[-1]:
+        paces.append(eased(paces[-1]))
+    assert [round(1 / each) for each in paces[:-1]] == [4, 8, 16, 32, 64, 128]
 
 
 def test_the_lag_of_another_pool_counts_until_its_next_heartbeat_or_its_end():

@@ -1,7 +1,7 @@
 """Measures a session pool's delivery lag: how long it has known of a message when it dispatches that message.
 
 It compares no clocks of different machines, and does no I/O. `log` records each dispatch. `session_pool`
-tells the other pools the result, and slows publishers while any pool is behind.
+tells the other pools the result, and derives from theirs the pace of its own publishers.
 """
 
 from __future__ import annotations
@@ -15,6 +15,20 @@ SAMPLE_SECONDS: Final = 0.05
 """How often the known ends of the log are sampled, while messages are dispatched."""
 SAMPLES_MAX: Final = 2400
 """So a lag is measured up to two minutes at least."""
+BEHIND_SECONDS: Final = 0.25
+"""With this lag, each of the pool's publishers has only one undispatched message at a time."""
+FAR_BEHIND_SECONDS: Final = 0.5
+"""With this lag, the other pools pace their publishers."""
+PACE_SECONDS_MAX: Final = 0.25
+"""The longest time between two messages of a paced publisher. One that sends less often is never held up."""
+PACE_SECONDS_MIN: Final = 0.005
+
+
+def eased(pace_s: float) -> float:
+    """Return the next pace after the other pools have caught up. A sudden release would swamp them again
+    before their heartbeats could tell.
+    """
+    return pace_s / 2 if pace_s > 2 * PACE_SECONDS_MIN else 0.0
 
 
 class DeliveryLag:
