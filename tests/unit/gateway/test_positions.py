@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from millpond import Record, TopicPartition
@@ -14,11 +16,11 @@ from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque
 from millpond_gateway.http.positions import (
     Done,
     EventId,
+    EventIdWriter,
     Position,
     carrier_into,
     decode_done,
     encode_done,
-    encode_event_id,
     parse_event_id,
     with_positions,
 )
@@ -28,6 +30,28 @@ KEY = TopicPartition("t", 0)
 
 def topic(topic_id, config=None):
     return TopicView("t", topic_id, (), 1, 1, config or {})
+
+
+def encode_event_id(event_id):
+    writer = EventIdWriter(event_id.topic_mark)
+    for number, position in event_id.positions.items():
+        writer.move(number, position)
+    return writer.encode()
+
+
+def test_the_id_after_each_event_has_exactly_the_positions_of_all_partitions():
+    chance, writer = random.Random(1), EventIdWriter(5312096274)
+    positions, marks = {}, {}
+    for offset in range(500):
+        number = chance.choice([*range(100), 10_000, 10_001])
+        positions[number] = Position(offset, chance.choice((None, 0, 3)))
+        writer.move(number, positions[number])
+        if number >= 10_000:
+            marks[10_000] = 6000000000 + offset
+            positions.setdefault(10_000, Position(0))
+            writer.mark_priority(10_000, marks[10_000])
+        expected = EventId(5312096274, positions, marks)
+        assert parse_event_id(writer.encode().decode()) == writer.snapshot() == expected
 
 
 def test_an_event_id_names_a_partition_with_its_offset_last():

@@ -180,17 +180,49 @@ def stream_number(topic: str, key: TopicPartition) -> int:
     return (1 + list[str](PRIORITIES).index(priority)) * PRIORITY_STEP + key.partition
 
 
-def encode_event_id(event_id: EventId) -> bytes:
-    """Encode the id of an event."""
-    entries = [b"%d:%d" % each for each in event_id.priority_marks.items()]
-    if event_id.topic_mark is not None:
-        first_partition = min(event_id.positions)
-        entries.append(b"%d:%d" % (first_partition, event_id.topic_mark))
-    for partition, (offset, epoch) in event_id.positions.items():
-        if epoch is not None:
-            entries.append(b"%d:%d" % (partition, epoch))
-        entries.append(b"%d:%d" % (partition, offset))
-    return b",".join(entries)
+class EventIdWriter:
+    """Keeps the id of a stream's latest event. It encodes only what changes, since every event has an id, and
+    every id has all partitions.
+    """
+
+    def __init__(self, topic_mark: int | None) -> None:
+        self._topic_mark = topic_mark
+        self._positions: dict[int, Position] = {}
+        self._priority_marks: dict[int, int] = {}
+        self._entries: dict[int, bytes] = {}
+        """The encoded `_positions`."""
+        self._marks: bytes | None = None
+        """The encoded marks, or None if they have changed."""
+
+    def move(self, number: int, position: Position) -> None:
+        """Set the position of the partition with this `stream_number`."""
+        if number not in self._positions:
+            self._marks = None
+        self._positions[number] = position
+        offset, epoch = position
+        epoch_entry = b"" if epoch is None else b"%d:%d," % (number, epoch)
+        self._entries[number] = b"%s%d:%d" % (epoch_entry, number, offset)
+
+    def mark_priority(self, first_number: int, mark: int) -> None:
+        """Set the mark of a priority topic, by the `stream_number` of its partition 0."""
+        if self._priority_marks.get(first_number) != mark:
+            self._priority_marks[first_number] = mark
+            self._marks = None
+        if first_number not in self._positions:
+            self.move(first_number, Position(0))
+
+    def snapshot(self) -> EventId:
+        """Return where the stream stands now."""
+        return EventId(self._topic_mark, dict(self._positions), dict(self._priority_marks))
+
+    def encode(self) -> bytes:
+        """Return the id."""
+        if self._marks is None:
+            marks = list(self._priority_marks.items())
+            if self._topic_mark is not None:
+                marks.append((min(self._positions), self._topic_mark))
+            self._marks = b"".join(b"%d:%d," % each for each in marks)
+        return self._marks + b",".join(self._entries.values())
 
 
 def parse_event_id(text: str) -> EventId:

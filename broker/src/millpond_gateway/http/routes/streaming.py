@@ -10,7 +10,6 @@ gets the new one from its beginning.
 from __future__ import annotations
 
 from contextlib import AsyncExitStack
-from copy import deepcopy
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -26,10 +25,10 @@ from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import HttpCall, Operation, Partition
 from millpond_gateway.http.positions import (
     EventId,
+    EventIdWriter,
     PolledRecord,
     Position,
     carrier_into,
-    encode_event_id,
     leader_epoch_of,
     parse_event_id,
     poll_with_positions,
@@ -71,8 +70,7 @@ class _TopicSource:
         """The ends of the partitions when the consumer was opened, until it has reached them."""
         self._poll_size = 1
         """How many records make a piece, judging by the last ones."""
-        self._priority_marks: dict[int, int] = {}
-        self.event_id = EventId(topic_mark_of(topic.topic_id), {}, self._priority_marks)
+        self.event_id = EventIdWriter(topic_mark_of(topic.topic_id))
         self.is_behind = True
         self.has_ended = False
 
@@ -110,11 +108,10 @@ class _TopicSource:
 
     def _move(self, key: TopicPartition, position: Position) -> None:
         number = stream_number(self._topic.name, key)
-        self.event_id.positions[number] = position
+        self.event_id.move(number, position)
         first = number - key.partition
         if first and (topic := view_of(self._client).topics.get(key.topic)) is not None:
-            self._priority_marks[first] = topic_mark_of(topic.topic_id)
-            self.event_id.positions.setdefault(first, Position(0))
+            self.event_id.mark_priority(first, topic_mark_of(topic.topic_id))
 
     def _forget_reached_ends(self, consumer: Consumer[bytes | None, bytes | None]) -> None:
         self._ends = {
@@ -128,7 +125,7 @@ class _TopicSource:
         consumer = self._consumer
         if consumer is None:
             _check_not_deleted(self._client, self._topic)
-            consumer = await self.open("beginning", deepcopy(self.event_id))
+            consumer = await self.open("beginning", self.event_id.snapshot())
             if not self.is_behind:
                 return b""
         # A stream must not spend its turn waiting for records that may not exist.
@@ -148,7 +145,7 @@ class _TopicSource:
         events = []
         for each, message in zip(polled, messages, strict=True):
             self._move(each.key, each.after)
-            events.append(event(encode(message), event_id=encode_event_id(self.event_id)))
+            events.append(event(encode(message), event_id=self.event_id.encode()))
         piece = b"".join(events)
         self._poll_size = min(PIECE_BYTES * len(events) // len(piece), RECORDS_MAX) or 1
         return gap + piece
@@ -159,7 +156,7 @@ class _TopicSource:
         """Return the event for deleted records. It precedes `polled`, so its id must not pass those."""
         for key in set(consumer.assignment) - {each.key for each in polled}:
             self._move(key, position_of(consumer, key))
-        return event(encode({"skipped": skipped}), name=b"gap", event_id=encode_event_id(self.event_id))
+        return event(encode({"skipped": skipped}), name=b"gap", event_id=self.event_id.encode())
 
     async def drop(self) -> None:
         """Close the consumer."""
@@ -204,7 +201,7 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
         else:
             await source.open(wanted.start, before)
         # An id before the first message, so that a client that reconnects early still continues from here.
-        start = event(b"{}", name=b"start", event_id=encode_event_id(source.event_id))
+        start = event(b"{}", name=b"start", event_id=source.event_id.encode())
         # From here on, the response owns the consumer, the turn and the stream's place among the readers.
         return EventStream(
             retry_line(RETRY_MS) + start, source, turn, gateway.cluster.stopping, stack.pop_all()
