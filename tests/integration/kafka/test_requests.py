@@ -319,7 +319,7 @@ def test_a_version_of_apiversions_that_is_not_known_is_answered_with_the_first(r
         struct.pack(">ihhih", 10, 999, 0, 1, -1),
         struct.pack(">ihhih", 10, METADATA, 99, 1, -1),
         struct.pack(">i", -1),
-        struct.pack(">i", REQUEST_BYTES_MAX + 1),
+        struct.pack(">ih", REQUEST_BYTES_MAX + 1, METADATA),
         struct.pack(">i", 3) + b"abc",
         struct.pack(">ihhih", 10, METADATA, 1, 1, 500),
         struct.pack(">ihhihi", 14, METADATA, 1, 1, -1, 2_000_000_000),
