@@ -5,7 +5,9 @@ types and options listed here count. A part with any other, such as a validator,
 plain. The test rejects nothing: `typed_json` reads the other values back, and decides from the result.
 
 The test is generated as source code, because a call per field would cost as much as reading the value back.
-Each method returns a *condition*: a Python expression about the variable `x`.
+Each method returns a *condition*: a Python expression about the variable `x`. A condition also replaces the
+Pydantic models in `x` by dicts, which msgspec writes as the same bytes as Pydantic would, in half the time.
+The value itself is never changed.
 """
 
 from __future__ import annotations
@@ -13,17 +15,21 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, date, datetime
+from enum import Enum
 from keyword import iskeyword
 from typing import Any, Final
 
 _NEVER: Final = "False"
+_REPLACING: Final = "(x := "
+"""Part of each condition that replaces `x`."""
 _SCALARS: Final = {
     "none": "x is None",
     "bool": "type(x) is bool",
     "str": "type(x) is str",
     "int": "type(x) is int and x.bit_length() < 64",  # parsers limit the number of digits
-    "float": "type(x) is float and x - x == 0.0",  # false for NaN and infinity
-    "uuid": "type(x).__name__ == 'UUID' and type(x).__module__ == 'uuid'",
+    # False for NaN and infinity, and where the two libraries spell an exponent differently: 1e16 or 1e+16.
+    "float": "type(x) is float and x < 1e16 and x > -1e16",
+    "uuid": "type(x) is UUID",
     "date": "type(x) is date",
     "datetime": "type(x) is datetime and x.tzinfo in (None, UTC)",
 }
@@ -68,17 +74,24 @@ class PlainTests:
     """Builds the test for one annotation. `schema_of` returns a Pydantic class's core schema, or None."""
 
     def __init__(self, schema_of: Callable[[type], Any]) -> None:
+        from uuid import UUID  # noqa: PLC0415 - most programs never need it
+
         self._schema_of = schema_of
-        self._globals: dict[str, Any] = {"UTC": UTC, "date": date, "datetime": datetime}
+        self._globals: dict[str, Any] = {"UTC": UTC, "UUID": UUID, "date": date, "datetime": datetime}
+        self._bodies: dict[str, list[str]] = {}
+        """The statements behind the condition of each class. Loops inline them, to save a call per item."""
         self._definitions: dict[str, Any] = {}
         self._conditions: dict[object, str] = {}
         """The condition of each class or definition. It is `_NEVER` while it is being built, so a recursive
         value, which may be too deep for a reader, is not plain.
         """
 
-    def compile(self, condition: str) -> Callable[[Any], bool]:
-        """Return a condition as a function. It raises KeyError or AttributeError for a missing field."""
-        test: Callable[[Any], bool] = self._globals[self._function_of(condition)]
+    def compile(self, condition: str) -> Callable[[Any], object]:
+        """Return a function that returns what msgspec is to write for a plain value, and otherwise None.
+
+        It raises KeyError or AttributeError for a missing field.
+        """
+        test: Callable[[Any], object] = self._globals[self._define([*self._body(condition), "return x"])]
         return test
 
     def of_pydantic(self, schema: Any) -> str:
@@ -95,7 +108,7 @@ class PlainTests:
             case "default":  # every field is written, so a reader never uses its default
                 condition = self.of_pydantic(schema["schema"])
             case "nullable":
-                condition = f"(x is None or {self.of_pydantic(schema['schema'])})"
+                condition = _or_none(self.of_pydantic(schema["schema"]))
             case "list":
                 condition = self._list(self.of_pydantic(schema.get("items_schema")))
             case "dict":
@@ -118,7 +131,8 @@ class PlainTests:
             case "dataclass" | "struct":
                 return self._once(id(info), lambda: self._class(info.cls, info.fields))
             case "union" if info.includes_none and len(info.types) == 2:
-                return f"({' or '.join(map(self.of_msgspec, info.types))})"
+                (other,) = (each for each in info.types if type(each).__name__ != "NoneType")
+                return _or_none(self.of_msgspec(other))
             case "list":
                 condition = self._list(self.of_msgspec(options.pop("item_type")))
             case "dict":
@@ -137,19 +151,29 @@ class PlainTests:
         return self._conditions[key]
 
     def _list(self, item: str) -> str:
-        return f"type(x) is list and all(map({self._function_of(item)}, x))"
+        if _REPLACING not in item:
+            return f"type(x) is list and {self._all(item)}(x)"
+        loop = _loop("x in x", [*self._body(item), "items.append(x)"])
+        return f"type(x) is list and {self._replace(['items = []', *loop, 'return items'])}"
 
     def _dict(self, key: str, value: str) -> str:
         if key != _SCALARS["str"]:
             return _NEVER
-        keys = f"all(map({self._function_of(key)}, x))"
-        return f"type(x) is dict and {keys} and all(map({self._function_of(value)}, x.values()))"
+        has_string_keys = f"type(x) is dict and {self._all(key)}(x)"
+        if _REPLACING not in value:
+            return f"{has_string_keys} and {self._all(value)}(x.values())"
+        loop = _loop("key, x in x.items()", [*self._body(value), "items[key] = x"])
+        return f"{has_string_keys} and {self._replace(['items = {}', *loop, 'return items'])}"
+
+    def _all(self, condition: str) -> str:
+        """Return the name of a function that tests each item of an iterable."""
+        return self._define([*_loop("x in x", self._body(condition)), "return True"])
 
     def _one_of(self, choices: Iterable[Any]) -> str:
         """Return the condition for the members of a string enum, or for the strings of a `Literal`."""
         kinds = set(map(type, choices))
         are_strings = all(isinstance(each, str) and getattr(each, "value", each) == each for each in choices)
-        if len(kinds) != 1 or not are_strings:
+        if len(kinds) != 1 or not are_strings or not all(it is str or issubclass(it, Enum) for it in kinds):
             return _NEVER
         return f"type(x) is {self._name(kinds.pop())} and x in {self._name(tuple(choices))}"
 
@@ -157,14 +181,29 @@ class PlainTests:
         if not _is_plain_model(schema):
             return _NEVER
         fields = schema["schema"]["fields"]
-        return self._instance(
-            schema["cls"],
-            {
-                "value.__pydantic_extra__": "x is None",
-                "fields = value.__dict__": f"len(x) == {len(fields)}",
-                **{f"fields[{name!r}]": self.of_pydantic(field["schema"]) for name, field in fields.items()},
-            },
-        )
+        written = [field.get("serialization_alias", name) for name, field in fields.items()]
+        has_aliases = written != list(fields)
+        body = [
+            _require(f"type(x) is {self._name(schema['cls'])} and x.__pydantic_extra__ is None"),
+            "fields = x.__dict__",
+            # Pydantic writes the fields in the order of `__dict__`.
+            _require(
+                f"[*fields] == {self._name([*fields])}" if has_aliases else f"len(fields) == {len(fields)}"
+            ),
+        ]
+        entries = []
+        for index, (name, field) in enumerate(fields.items()):
+            condition = self.of_pydantic(field["schema"])
+            body += [f"x = fields[{name!r}]", _require(condition)]
+            if has_aliases or _REPLACING in condition:
+                body.append(f"field_{index} = x")
+                entries.append(f"{written[index]!r}: field_{index}")
+        if entries and not has_aliases:
+            entries.insert(0, "**fields")
+        body.append(f"x = {{{', '.join(entries)}}}" if entries else "x = fields")
+        condition = self._replace([*body, "return x"])
+        self._bodies[condition] = body
+        return condition
 
     def _class(self, kind: Any, fields: Iterable[Any]) -> str:
         if not isinstance(kind, type) or hasattr(kind, "__post_init__"):
@@ -173,24 +212,27 @@ class PlainTests:
             return _NEVER
         if not all(_is_plain_attribute(kind, field.name) for field in fields):
             return _NEVER
-        parts = {f"value.{field.name}": self.of_msgspec(field.type) for field in fields}
-        return self._instance(kind, parts)
+        # msgspec writes the instance itself, so replacements in its fields are not used.
+        body = [_require(f"type(x) is {self._name(kind)}"), "value = x"]
+        for field in fields:
+            body += [f"x = value.{field.name}", _require(self.of_msgspec(field.type))]
+        body.append("x = value")
+        condition = self._define([*body, "return True"]) + "(x)"
+        self._bodies[condition] = body
+        return condition
 
-    def _instance(self, kind: type, parts: Mapping[str, str]) -> str:
-        """Return the condition for an instance. `parts` maps expressions about `value` to conditions."""
-        lines = [f"if type(value) is not {self._name(kind)}: return False"]
-        for expression, condition in parts.items():
-            lines += [f"x = {expression}", f"if not ({condition}): return False"]
-        return self._define("value", [*lines, "return True"]) + "(x)"
+    def _body(self, condition: str) -> list[str]:
+        """Return statements that return None unless a condition holds."""
+        return self._bodies.get(condition) or [_require(condition)]
 
-    def _function_of(self, condition: str) -> str:
-        """Return the name of a function that evaluates a condition."""
-        called = condition.removesuffix("(x)")
-        return called if called in self._globals else self._define("x", [f"return {condition}"])
+    def _replace(self, body: list[str]) -> str:
+        """Return a condition that replaces `x` by what the statements return, and is false for None."""
+        return f"{_REPLACING}{self._define(body)}(x)) is not None"
 
-    def _define(self, parameter: str, lines: list[str]) -> str:
+    def _define(self, body: list[str]) -> str:
+        """Define a function of `x`, and return its name."""
         name = self._name(None)
-        source = "\n    ".join((f"def {name}({parameter}):", *lines))
+        source = "\n    ".join((f"def {name}(x):", *body))
         exec(source, self._globals)  # noqa: S102 - a type contributes only numbers, and quoted or checked names
         return name
 
@@ -198,6 +240,18 @@ class PlainTests:
         name = f"_{len(self._globals)}"
         self._globals[name] = constant
         return name
+
+
+def _or_none(condition: str) -> str:
+    return f"(x is None or {condition})"  # in this order, since a false condition may set `x` to None
+
+
+def _require(condition: str) -> str:
+    return f"if not ({condition}): return None"
+
+
+def _loop(over: str, body: list[str]) -> list[str]:
+    return [f"for {over}:", *(f"    {statement}" for statement in body)]
 
 
 def _bounded(condition: str, constraints: Mapping[str, Any]) -> str:

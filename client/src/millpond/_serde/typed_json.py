@@ -112,8 +112,9 @@ class Json(Generic[T]):
         self._ignores_tags = ignore_tags
         self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
         self._dump: Callable[[Any], bytes]
-        self._dump_plain: Callable[[Any], bytes]
-        """Like `_dump`, for a value whose types `_is_plain` has checked."""
+        hook = _encode_exactly if self._rejects_changes else _encode_nested
+        self._dump_plain = msgspec.json.Encoder(enc_hook=hook).encode
+        """Like `_dump`, for a result of `_as_plain`."""
         self._load: Callable[[bytes], T]
         """Decodes what `_dump` writes."""
         self._is_simple = True
@@ -122,8 +123,7 @@ class Json(Generic[T]):
         """Whether msgspec has rejected the annotation."""
         if not is_pydantic(annotation):
             try:
-                hook = _encode_exactly if self._rejects_changes else _encode_nested
-                self._dump = self._dump_plain = msgspec.json.Encoder(enc_hook=hook).encode
+                self._dump = self._dump_plain
                 self._load = _msgspec_loader(annotation)
             except (TypeError, NameError):
                 if not _is_known_to_pydantic(annotation):
@@ -133,8 +133,6 @@ class Json(Generic[T]):
                 return
         adapter = _adapter(annotation) if is_pydantic(annotation) else _new_adapter(annotation)
         self._dump = partial(_dump_pydantic, annotation, adapter)
-        # With `warnings="error"`, Pydantic releases the GIL for each value, which wakes the client's thread.
-        self._dump_plain = lambda value: adapter.serializer.to_json(value, by_alias=True, round_trip=True)
         # The adapter's own methods only forward their options, which costs a microsecond per value. Only
         # they can complete a model with forward references, though.
         is_complete = getattr(adapter, "pydantic_complete", False)
@@ -196,8 +194,8 @@ class Json(Generic[T]):
                 the field.
         """
         try:
-            if self._is_plain(value):
-                return self._dump_plain(value)
+            if (plain := self._as_plain(value)) is not None:
+                return self._dump_plain(plain)
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
         data, read, is_equal = self._round_trip(value, ctx)
@@ -213,8 +211,8 @@ class Json(Generic[T]):
         return data
 
     @cached_property
-    def _is_plain(self) -> Callable[[Any], bool]:
-        """The test for values that need not be read back."""
+    def _as_plain(self) -> Callable[[Any], object]:
+        """Returns what `_dump_plain` is to write, or None for a value that has to be read back."""
         # A class's test is shared, because some callers create a converter for each value.
         build = _shared_plain_test if isinstance(self._annotation, type) else _new_plain_test
         return build(self._annotation, needs_pydantic=self._needs_pydantic)
@@ -531,7 +529,7 @@ def _rivals_of_model(model: type) -> Rivals:
     return rivals_in(_adapter(model).core_schema)
 
 
-def _new_plain_test(annotation: Any, *, needs_pydantic: bool) -> Callable[[Any], bool]:
+def _new_plain_test(annotation: Any, *, needs_pydantic: bool) -> Callable[[Any], object]:
     import msgspec.inspect  # noqa: PLC0415 - as above
 
     tests = PlainTests(lambda kind: _adapter(kind).core_schema if is_pydantic(kind) else None)

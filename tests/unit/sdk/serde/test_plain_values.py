@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import enum
 import math
@@ -22,6 +23,10 @@ from millpond.errors import InvalidRecord
 
 class Size(enum.StrEnum):
     SMALL = "small"
+
+
+class Word(str):
+    __slots__ = ()
 
 
 class Cat(pydantic.BaseModel):
@@ -57,16 +62,18 @@ ODD_CATS = [
 ]
 LEAVES: list[tuple[Any, list[Any]]] = [
     (int, [0, -(2**63), 10**5000]),
-    (float, [0.5, 1e308, math.nan, -math.inf]),
-    (str, ["", "Köln", "\ud800"]),
+    (float, [0.5, -0.0, 1e-7, 1e16, -1e16, 1e308, math.nan, -math.inf]),
+    (str, ["", "Köln", '"\\\n\x00\x7f\u2028', "\ud800"]),
     (bool, [True]),
     (UUID, [UUID(int=1)]),
     (date, [date.min, datetime.max.replace(tzinfo=UTC)]),
     (datetime, [datetime.min.replace(tzinfo=UTC), datetime.fromisoformat("2026-01-01")]),
+    (datetime, [datetime(2026, 1, 1, microsecond=120_000, tzinfo=UTC)]),
     (pydantic.AwareDatetime, [datetime.fromisoformat("2026-01-01")]),
     (Size, [Size.SMALL, "large"]),
     (Literal["a", "b"], ["a", "c"]),
     (Literal[Size.SMALL], [Size.SMALL]),
+    (Literal[Word("a")], [Word("a")]),
     (Annotated[int, Field(gt=0, le=2), msgspec.Meta(gt=0, le=2)], [0, 1, 2, 3]),
     (Annotated[float, Field(ge=0, lt=2), msgspec.Meta(ge=0, lt=2)], [-1.0, 0.0, 2.0]),
     (Annotated[str, Field(min_length=2), msgspec.Meta(max_length=1)], ["ö", "öö"]),
@@ -98,7 +105,8 @@ def draw(rng: random.Random, depth: int, leaf: tuple[Any, list[Any]]) -> tuple[A
     if shape == "model":
         field = Field(**rng.choice(FIELD_OPTIONS))
         model = pydantic.create_model("M", __config__=rng.choice(CONFIGS), a=(kind, field), b=(int, 0))
-        return model, [model.model_construct().model_copy(update={"a": each}) for each in values]
+        first = model.model_construct(**rng.choice([{}, {"a": None}]))  # decides the order of `__dict__`
+        return model, [first.model_copy(update={"a": each}) for each in values]
     define = dataclasses.make_dataclass if shape == "dataclass" else msgspec.defstruct
     model = define("C", [("a", kind)])
     instances = [model(each) for each in values]
@@ -125,7 +133,7 @@ def test_encoding_has_the_same_outcome_as_the_full_round_trip():
         except (TypeError, pydantic.PydanticUserError):  # such as a struct inside a Pydantic model
             continue
         reading_back = Json(annotation)
-        reading_back._is_plain = lambda _: False
+        reading_back._as_plain = lambda _: None
         for value in values:
             outcomes.append(outcome(converter.encode, value))
             assert outcomes[-1] == outcome(reading_back.encode, value), f"seed {seed}"
@@ -151,6 +159,34 @@ def test_an_ordinary_value_is_not_read_back(value):
     converter = Json(type(value))
     converter._load = reject
     assert Json(type(value)).decode(converter.encode(value)) == value
+
+
+@dataclasses.dataclass
+class Dated:
+    year: int
+
+
+class Visit(pydantic.BaseModel, Dated):
+    """msgspec would take it for a dataclass with one field."""
+
+    cats: list[list[Cat | None]]
+    by_room: dict[str, Shelter]
+    fee: float
+
+
+def test_a_model_is_written_as_pydantic_writes_it_and_stays_unchanged():
+    value = Visit(year=1, cats=[[CAT, None], []], by_room={"a": Shelter(Cats=[CAT], oldest=CAT)}, fee=1e15)
+    before = copy.deepcopy(value)
+    converter = Json(Visit)
+    converter._dump = reject
+    assert converter.encode(value) == value.model_dump_json(by_alias=True).encode()
+    assert value == before
+
+
+@pytest.mark.parametrize("cat", ODD_CATS[:2])
+def test_an_optional_model_that_does_not_fit_is_not_taken_for_none(cat):
+    with pytest.raises(InvalidRecord):
+        Json(list[Cat | None]).encode([cat])
 
 
 def test_the_validators_of_an_attrs_class_are_applied():
