@@ -9,7 +9,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from millpond._core.producer.accumulator import headers_of
 from millpond._core.producer.draft import Draft, copied
 from millpond._transactions.buffer import CHANGES_MAX, SCHEDULED_TOGETHER, Buffer
 from millpond._transactions.parts import AnyProducer, HasPart, find_part, part_of
@@ -19,7 +18,7 @@ from millpond._transport.producer.expiry import expiring
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
 from millpond.wire.companions import Priority
 from millpond.wire.durations import Duration
-from millpond.wire.records.record import Headers
+from millpond.wire.records.record import Headers, headers_of
 from millpond.wire.trace_context import context_in, with_context
 
 __all__ = ["CHANGES_MAX", "SCHEDULED_TOGETHER", "Changes"]

@@ -45,6 +45,19 @@ def test_a_poll_goes_on_after_a_callback_with_the_time_that_is_left(millpond_clu
         assert timeouts[1] < timeouts[0]
 
 
+def test_an_enqueue_waits_for_room_for_the_delivery_timeout(millpond_cluster, millpond_topic, monkeypatch):
+    with millpond_cluster.sync_client() as client:
+        client.admin.create_topic(millpond_topic, partitions=1)
+        producer = client.producer(linger=60, buffer_bytes=1 << 20, delivery_timeout=3600)
+        producer.enqueue(millpond_topic, bytes(600_000))
+        monkeypatch.setattr(Accumulator, "join", lambda _self, _waiter: None)  # no room ever comes
+        monkeypatch.setattr(Accumulator, "leave", lambda _self, _waiter: None)
+        monkeypatch.setattr(sync_producer, "time", SimpleNamespace(monotonic=count(0, 3600).__next__))
+        with pytest.raises(DeliveryTimeout) as caught:
+            producer.enqueue(millpond_topic, bytes(600_000))
+        assert (caught.value.timeout, caught.value.outcome) == (3600, Outcome.NOT_WRITTEN)
+
+
 def test_the_time_before_an_enqueue_waits_for_room_counts(millpond_cluster, millpond_topic, monkeypatch):
     with millpond_cluster.sync_client() as client:
         client.admin.create_topic(millpond_topic, partitions=1)

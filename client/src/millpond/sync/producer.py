@@ -328,6 +328,9 @@ class Producer(Closing, Generic[K, V]):
         if ttl is not None:
             headers = expiring(headers, ttl)
         bound = self._topics.get(topic) if priority is None else None
+        if bound is not None and timeout is None and (inner := bound._inner).view.topic_id:  # noqa: SLF001 - its own topic
+            self._thread.check()  # the usual case of `bound.enqueue` is inlined, which saves a call
+            return bound._enqueue(inner.record(value, key, headers, timestamp), partition)  # noqa: SLF001 - as above
         return (bound or self.topic(topic, priority=priority)).enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
         )
@@ -894,9 +897,13 @@ class BoundTopic(Generic[K, V]):
         Note:
             Call `result` on the returned `Delivery` to get the `Ack`.
         """
+        inner = self._inner
+        if timeout is None and inner.view.topic_id:
+            self._thread.check()
+            return self._enqueue(inner.record(value, key, headers, timestamp), partition)
         began = time.monotonic()
         seconds = self._learn_topic(timeout)
-        return self._enqueue(self._inner.record(value, key, headers, timestamp), partition, seconds, began)
+        return self._enqueue(inner.record(value, key, headers, timestamp), partition, (seconds, began))
 
     def _learn_topic(self, timeout: Duration | None) -> float:
         """Ask the cluster for the topic if it is not known. Returns the seconds of a send's timeout."""
@@ -908,8 +915,13 @@ class BoundTopic(Generic[K, V]):
             self._thread.run(lambda: inner.learn(inner.pipeline.deadline(seconds)))
         return seconds
 
-    def _enqueue(self, record: Record, partition: Where | None, timeout: float, began: float) -> Delivery:
-        """Add a record to the buffer. If there is no room, wait for it behind the earlier waiters."""
+    def _enqueue(
+        self, record: Record, partition: Where | None, limit: tuple[float, float] | None = None
+    ) -> Delivery:
+        """Add a record to the buffer. If there is no room, wait for it behind the earlier waiters.
+
+        `limit` is the timeout and the time at which it began. By default, `delivery_timeout` begins now.
+        """
         # The `try` is outside of the `with`: after an interrupt at the end of an `except`, Python 3.12 would
         # not release the lock.
         try:
@@ -918,6 +930,7 @@ class BoundTopic(Generic[K, V]):
                     return self._append(record, partition, 0)
         except NoRoomError:
             pass
+        timeout, began = limit or (self._pipeline.delivery_timeout, time.monotonic())
         return self._add_with_room(record, partition, timeout, began)
 
     def _add_with_room(
@@ -1015,7 +1028,7 @@ class BoundTopic(Generic[K, V]):
         if fast is not None and fast.is_in_doubt:
             delivery = self._hand_over(fast)
         else:
-            delivery = self._enqueue(record, partition, seconds, began)
+            delivery = self._enqueue(record, partition, (seconds, began))
         return delivery._result(timeout, time.monotonic() - began)  # noqa: SLF001 - made in this module
 
     def _hand_over(self, fast: FastSend) -> Delivery:

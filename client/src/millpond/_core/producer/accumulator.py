@@ -43,7 +43,7 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.records.header import RECORDS_MAX
-from millpond.wire.records.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers, headers_of
 
 ROW_OVERHEAD_BYTES: Final = 24
 """Bytes of a batch that a record takes besides its content: lengths, null bits and a timestamp."""
@@ -583,9 +583,10 @@ class TopicIntake:
         """The size of a record in bytes, overhead included. Raises RecordTooLarge."""
         size = (0 if value is None else len(value)) + (0 if key is None else len(key))
         overhead = ROW_OVERHEAD_BYTES
-        for name, content in () if headers is NO_HEADERS else headers.multi_items():
-            size += len(name if name.isascii() else name.encode()) + len(content)
-            overhead += HEADER_OVERHEAD_BYTES
+        if headers is not NO_HEADERS:
+            count, header_bytes = headers._measure()  # noqa: SLF001 - not for users
+            size += header_bytes
+            overhead += HEADER_OVERHEAD_BYTES * count
         if size > self.record_bytes_max:
             raise RecordTooLarge(size_bytes=size, limit_bytes=self.record_bytes_max)
         size += overhead
@@ -846,17 +847,3 @@ class TopicIntake:
         """The size limit of a batch's records, overhead included."""
         size_bytes = self.accumulator.batch_size.size_bytes
         return size_bytes if size_bytes < self._batch_bytes_max else self._batch_bytes_max
-
-
-def headers_of(headers: Headers | Mapping[str, bytes] | Any | None) -> Headers:
-    """Convert what a user passed as headers. Raises TypeError."""
-    if headers is None:
-        return NO_HEADERS
-    if type(headers) is dict:  # the usual case needs few of the constructor's checks
-        items = tuple(headers.items())
-        for name, content in items:
-            if type(name) is not str or type(content) is not bytes or not name.isascii():
-                break
-        else:
-            return Headers.from_items(items)
-    return headers if type(headers) is Headers else Headers(headers)

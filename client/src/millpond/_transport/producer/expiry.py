@@ -8,10 +8,9 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from millpond._core.producer.accumulator import headers_of
 from millpond.wire.companions import EXPIRES
 from millpond.wire.durations import Duration, ttl_ms
-from millpond.wire.records.record import Headers
+from millpond.wire.records.record import Headers, headers_of
 
 
 def expiring(headers: Any, ttl: Duration) -> Headers:

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, Literal, TypeVar
 
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.producer.accumulator import NoRoomError, Partitioner, Record, TopicIntake, headers_of
+from millpond._core.producer.accumulator import NoRoomError, Partitioner, Record, TopicIntake
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
 from millpond._core.queue_topics import check_priority_topic
@@ -37,7 +37,7 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.records.batch import TIMESTAMP_MAX_MS
-from millpond.wire.records.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers, headers_of
 from millpond.wire.timestamps import milliseconds
 
 K = TypeVar("K")
@@ -80,6 +80,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._value_context = SerdeContext(name, "value")
         self._passes_headers = not all(map(is_stateless, filter(None, (key_encode, value_encode))))
         """Whether a serializer may look at a record's headers. The SDK's stateless ones do not."""
+        self._own_encode = value_encode if value_encode is not None and is_stateless(value_encode) else None
+        """The value serializer if it is one of the SDK's, which ignore headers and always return bytes."""
         self._seen: ClusterView | None = None
         """The view of the cluster that was last applied."""
         self.companion_of: str | None = None
@@ -459,10 +461,14 @@ class BoundTopic(TopicIntake, Generic[K, V]):
     ) -> Record:
         """Serialize and check a record. Raises TypeError, ValueError, InvalidRecord."""
         checked_headers = NO_HEADERS if headers is None else headers_of(headers)
-        is_value_ready = self._value_encode is None and type(value) is bytes
+        data: object = value
+        if (encode := self._own_encode) is not None and value is not None:
+            data = encode(value, self._value_context)
+        elif self._value_encode is not None or type(value) is not bytes:
+            data = self._bytes_of(value, "value", checked_headers)
         is_key_ready = key is None or (self._key_encode is None and type(key) is bytes)
         return (  # type: ignore[return-value]  # what is ready is bytes or None
-            value if is_value_ready else self._bytes_of(value, "value", checked_headers),
+            data,
             key if is_key_ready else self._bytes_of(key, "key", checked_headers),
             checked_headers,
             None if timestamp is None else _checked_timestamp_ms(timestamp),
@@ -475,6 +481,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         encode = self._key_encode if field == "key" else self._value_encode
         if encode is None and set(map(type, items)) <= {bytes, type(None)}:
             return items
+        if encode is not None and field == "value" and encode is self._own_encode:
+            return [None if item is None else encode(item, self._value_context) for item in items]
         if headers is None:
             return [self._bytes_of(item, field, None) for item in items]
         return [

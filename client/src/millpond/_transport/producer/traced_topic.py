@@ -10,7 +10,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from millpond._core.producer.accumulator import Partitioner, R, headers_of
+from millpond._core.producer.accumulator import Partitioner, R
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.tracing import OpenSpan, Tracer, reason_of
 from millpond._serde.serdes import Encode
@@ -19,7 +19,7 @@ from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
 from millpond.wire.durations import Duration
 from millpond.wire.errors import MillpondError, PartialDelivery
-from millpond.wire.records.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers, headers_of
 
 K = TypeVar("K")
 V = TypeVar("V")

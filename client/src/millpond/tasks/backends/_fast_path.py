@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from millpond._core.producer.accumulator import Preferred, headers_of
+from millpond._core.producer.accumulator import Preferred
 from millpond._jobs.backend_types import Put
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.status import JOB
@@ -27,6 +27,7 @@ from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority
 from millpond.wire.errors import MillpondError
 from millpond.wire.keys import ABSENT, KeyWrite
+from millpond.wire.records.record import headers_of
 
 if TYPE_CHECKING:
     from millpond.tasks.backends.cluster import ClusterPort

@@ -20,14 +20,14 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from io import BytesIO
-from itertools import accumulate, chain
+from itertools import accumulate
 from operator import countOf
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.records.header import Attributes
-from millpond.wire.records.record import NOT_PASSED_ON, Headers, mark_consumed, split_headers
+from millpond.wire.records.record import NOT_PASSED_ON, Headers, join_headers, mark_consumed, split_headers
 
 _U32: Final = "I"
 _I64: Final = "q"
@@ -150,12 +150,10 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
         blobs = list(filter(None, blobs))
     if headers is not None:
         assert len(headers) == len(values), "headers for each value"
-        pairs = [each.multi_items() for each in headers]
-        flat: list[Any] = list(chain.from_iterable(chain.from_iterable(pairs)))
-        names = list(map(str.encode, flat[::2]))
-        contents = flat[1::2]
-        head += _pack_lengths(pairs), _pack_lengths(names), _pack_lengths(contents)
-        blobs += names
+        names, contents, pairs = join_headers(headers)
+        name_lengths, name_bytes = _encode_names(names, len(headers))
+        head += _pack_lengths(pairs), name_lengths, _pack_lengths(contents)
+        blobs.append(name_bytes)
         blobs += contents
         flags |= Attributes.HEADERS
     if timestamp_deltas is not None:
@@ -493,6 +491,15 @@ def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[byt
             raise CorruptBatch(reason=f"a null {what} with bytes")
         column[index] = None
     return column
+
+
+def _encode_names(names: list[str], count: int) -> tuple[bytes, bytes]:
+    """Return the lengths and bytes of the header names of `count` records. The inverse of `_decode_names`."""
+    repeats = 1
+    if count > 1 and (first := names[: len(names) // count]) * count == names:
+        names, repeats = first, count
+    encoded = list(map(str.encode, names))
+    return _pack_lengths(encoded) * repeats, b"".join(encoded) * repeats
 
 
 def _decode_names(lengths: array[int], data: bytes, count: int) -> list[str]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from datetime import UTC, datetime
-from itertools import repeat
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from itertools import chain, repeat
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
     from millpond.wire.errors import MillpondError
@@ -66,6 +66,13 @@ class Headers(Mapping[str, bytes]):
         """Return all `(name, value)` pairs in order, including repeated names."""
         return self._items
 
+    def _measure(self) -> tuple[int, int]:
+        """Return the number of pairs, and the bytes of their names and values."""
+        size_bytes = 0
+        for name, value in self._items:
+            size_bytes += len(name if name.isascii() else name.encode()) + len(value)
+        return len(self._items), size_bytes
+
     def __getitem__(self, name: str) -> bytes:
         for candidate, value in reversed(self._items):
             if candidate == name:
@@ -94,6 +101,55 @@ class Headers(Mapping[str, bytes]):
 
 
 NO_HEADERS: Final = Headers()
+
+
+class _DictHeaders(Headers):
+    """Headers that keep a copy of a dict, which saves a producer an object for each pair of each record."""
+
+    __slots__ = ("_dict", "_size_bytes")
+    __init__ = object.__init__
+
+    _dict: dict[str, bytes]
+    _size_bytes: int
+
+    @property
+    def _items(self) -> tuple[tuple[str, bytes], ...]:  # type: ignore[override]  # nothing sets it
+        return tuple(self._dict.items())
+
+    def _measure(self) -> tuple[int, int]:
+        return len(self._dict), self._size_bytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Headers, (self._items,)
+
+
+def headers_of(headers: Headers | Mapping[str, bytes] | Any | None) -> Headers:
+    """Convert what a user passed as headers. Raises TypeError."""
+    if headers is None:
+        return NO_HEADERS
+    if type(headers) is dict:  # the usual case needs few of the constructor's checks
+        copy = headers.copy()
+        size_bytes = 0
+        for name, value in copy.items():
+            if type(name) is not str or type(value) is not bytes or not name.isascii():
+                break
+            size_bytes += len(name) + len(value)
+        else:
+            made = _DictHeaders()
+            made._dict = copy  # noqa: SLF001 - of this module
+            made._size_bytes = size_bytes  # noqa: SLF001 - as above
+            return made
+    return headers if type(headers) is Headers or type(headers) is _DictHeaders else Headers(headers)
+
+
+def join_headers(column: Sequence[Headers]) -> tuple[list[str], list[bytes], Sequence[Sized]]:
+    """Return the names and values of all records' headers, and each record's pairs, for counting them."""
+    dicts = [each._dict for each in column if type(each) is _DictHeaders]  # noqa: SLF001 - of this module
+    if len(dicts) == len(column):
+        return list(chain.from_iterable(dicts)), list(chain.from_iterable(map(dict.values, dicts))), dicts
+    rows = [each._items for each in column]  # noqa: SLF001 - as above
+    pairs = list(chain.from_iterable(rows))
+    return [name for name, _ in pairs], [value for _, value in pairs], rows
 
 
 def split_headers(names: Iterable[str], values: Iterable[bytes], counts: Iterable[int]) -> list[Headers]:

@@ -11,7 +11,7 @@ import pytest
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.records.columns import Columns, decode_columns, encode_columns
 from millpond.wire.records.header import Attributes
-from millpond.wire.records.record import NO_HEADERS, Headers
+from millpond.wire.records.record import NO_HEADERS, Headers, headers_of
 
 BARE = Attributes.COLUMNS
 
@@ -178,3 +178,10 @@ def test_header_names_that_repeat_wholly_or_partly_stay_with_their_records() -> 
         columns = Columns([b""] * 3, None, headers)
         flags, body = encode_columns(columns)
         assert decode_columns(flags, 3, body) == columns
+
+
+def test_headers_survive_whether_or_not_the_records_share_their_names() -> None:
+    choices = [None, {}, {"a": b"1"}, {"a": b"2", "bc": b""}, {"bc": b"3"}, [("a", b"4")] * 2, {"ö": b"5"}]
+    for given in product(choices, repeat=3):
+        flags, body = encode_columns(Columns([b"v"] * 3, None, [headers_of(each) for each in given]))
+        assert decode_columns(flags, 3, body)[2] == [Headers(each or ()) for each in given]

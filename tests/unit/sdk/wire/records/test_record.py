@@ -7,9 +7,23 @@ from typing import Any
 
 import pytest
 
-from millpond.wire.records.record import NO_HEADERS, Headers, Record, TopicPartition
+from millpond.wire.records.record import NO_HEADERS, Headers, Record, TopicPartition, headers_of
 
 REPEATED = [("trace", b"1"), ("tenant", b"a"), ("trace", b"2")]
+
+
+@pytest.mark.parametrize(
+    ("given", "size_bytes"), [({}, 0), ({"a": b"", "bc": b"123"}, 6), ({"a": b"1", "ö": b"2"}, 5)]
+)
+def test_a_dict_is_copied_to_headers_that_equal_constructed_ones(given, size_bytes) -> None:
+    expected = Headers(given)
+    source = dict(given)
+    headers = headers_of(source)
+    source["later"] = b"x"
+    assert headers == expected == pickle.loads(pickle.dumps(headers))
+    assert (hash(headers), bool(headers), dict(headers)) == (hash(expected), bool(given), given)
+    assert headers._measure() == expected._measure() == (len(given), size_bytes)
+    assert headers_of(headers) is headers
 
 
 def test_headers_are_a_mapping_in_which_the_last_of_a_repeated_name_wins() -> None:
