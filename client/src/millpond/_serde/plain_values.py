@@ -29,7 +29,7 @@ _SCALARS: Final = {
     "int": "type(x) is int and x.bit_length() < 64",  # parsers limit the number of digits
     # False for NaN and infinity, and where the two libraries spell an exponent differently: 1e16 or 1e+16.
     "float": "type(x) is float and x < 1e16 and x > -1e16",
-    "uuid": "type(x) is UUID",
+    "uuid": "type(x).__name__ == 'UUID' and type(x).__module__ == 'uuid'",
     "date": "type(x) is date",
     "datetime": "type(x) is datetime and x.tzinfo in (None, UTC)",
 }
@@ -74,10 +74,8 @@ class PlainTests:
     """Builds the test for one annotation. `schema_of` returns a Pydantic class's core schema, or None."""
 
     def __init__(self, schema_of: Callable[[type], Any]) -> None:
-        from uuid import UUID  # noqa: PLC0415 - most programs never need it
-
         self._schema_of = schema_of
-        self._globals: dict[str, Any] = {"UTC": UTC, "UUID": UUID, "date": date, "datetime": datetime}
+        self._globals: dict[str, Any] = {"UTC": UTC, "date": date, "datetime": datetime}
         self._bodies: dict[str, list[str]] = {}
         """The statements behind the condition of each class. Loops inline them, to save a call per item."""
         self._definitions: dict[str, Any] = {}

@@ -135,16 +135,18 @@ def headers_of(headers: Headers | Mapping[str, bytes] | Any | None) -> Headers:
                 break
             size_bytes += len(name) + len(value)
         else:
-            made = _DictHeaders()
+            made: _DictHeaders = _DictHeaders()
             made._dict = copy  # noqa: SLF001 - of this module
             made._size_bytes = size_bytes  # noqa: SLF001 - as above
             return made
-    return headers if type(headers) is Headers or type(headers) is _DictHeaders else Headers(headers)
+    if type(headers) in (Headers, _DictHeaders):
+        return headers  # type: ignore[return-value]  # either is a Headers
+    return Headers(headers)
 
 
 def join_headers(column: Sequence[Headers]) -> tuple[list[str], list[bytes], Sequence[Sized]]:
     """Return the names and values of all records' headers, and each record's pairs, for counting them."""
-    dicts = [each._dict for each in column if type(each) is _DictHeaders]  # noqa: SLF001 - of this module
+    dicts = [each._dict for each in column if type(each) is _DictHeaders]  # type: ignore[attr-defined]  # noqa: SLF001 - of that class
     if len(dicts) == len(column):
         return list(chain.from_iterable(dicts)), list(chain.from_iterable(map(dict.values, dicts))), dicts
     rows = [each._items for each in column]  # noqa: SLF001 - as above
