@@ -154,3 +154,17 @@ async def test_a_slowed_stream_without_acks_does_not_count_as_hung(with_alice: S
             await producer.send("orders", bytes(10_000))
             count += 1
     assert sum((await with_alice.admin.admin.list_offsets("orders", at="end")).values()) == count
+
+
+async def test_a_throttled_writer_leaves_the_memory_for_requests_to_others(with_alice: Secured) -> None:
+    """Rule 80."""
+    await with_alice.admin.admin.set_quota("alice", write_rate=SIZE // 3)
+    alice = await with_alice.client("alice")
+    async with (
+        with_alice.admin.consumer("orders", start="beginning") as consumer,
+        alice.producer(compression=None, acks="none") as producer,
+    ):
+        await producer.send("orders", bytes(SIZE))
+        assert len(await consumer.poll(max_records=1, timeout=30)) == 1
+        memory = with_alice.served.broker._backlog.receive_memory
+        assert memory.size_bytes == 0

@@ -206,6 +206,8 @@ class Stream(Generic[M]):
                         self._pause()
                 await self._session.room()
                 if self._pause_seconds:
+                    if self._loan is not None:
+                        self._loan.give_back()
                     await asyncio.sleep(self._pause_seconds)
                     self._pause_seconds = None
                 if self._loan is not None and not self._loan.may_read():

@@ -148,6 +148,8 @@ class ProduceSession:
             self._has_room = asyncio.Event()
             await self._has_room.wait()
         await self._append_rest_of_message()
+        if not self.has_room():
+            self.loan.give_back()
         while (
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
             or len(self._results) >= RESULTS_UNREAD_MAX

@@ -94,6 +94,12 @@ class Loan:
             self._end(0)
             self.on_idle()
 
+    def give_back(self) -> None:
+        """Free the memory of the last request, which is appended, while the stream has to wait."""
+        if self._size_bytes and not self._granted.is_set():
+            self._resize(0)
+            self.on_idle()
+
     def close(self) -> None:
         """Return the memory, and leave the line."""
         self._end(0)
