@@ -196,6 +196,12 @@ class Receipts:
                     if isinstance(failed, InvalidRequest) and not found:
                         raise
                     error = error or failed
+                    # Any of the others may be the cause, and would fail each further batch.
+                    rest = [
+                        place.without_first(1 + at)._replace(others=()) for at in range(len(place.others))
+                    ]
+                    waiting.extendleft(reversed(rest))
+                    continue
                 if place.others:
                     waiting.appendleft(place.without_first(1))
         except BaseException:  # the caller will not get the messages, so release them for others at once

@@ -9,7 +9,7 @@ import pytest
 
 from millpond._transport.connection.retry import Retry
 from millpond._transport.worker.receiving import partitions_by_leader, receive, wait_for_messages
-from millpond.errors import InvalidRequest, LeaseLost
+from millpond.errors import InvalidRequest, LeaseLost, OperationTimeout
 from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
 
@@ -102,3 +102,49 @@ async def test_a_partition_that_fails_neither_counts_as_empty_nor_prolongs_a_wai
     deadline = connection.deadline(20.0)
     await wait_for_messages(connection, [place], deadline)
     assert connection.left_s(deadline) > 0
+
+
+async def test_a_partition_that_hangs_delays_only_one_batch(client, millpond_topic, monkeypatch):
+    await client.admin.create_topic(millpond_topic, partitions=12)
+    async with client.producer() as producer:
+        await producer.send(millpond_topic, b"v", partition=11)
+    timeouts = []
+
+    async def hanging_at_10(connection, place, *arguments):
+        if 10 in (place.partition.partition, *place.others):
+            timeouts.append(place)
+            raise OperationTimeout(what="Receive", timeout=5.0)
+        return await receive(connection, place, *arguments)
+
+    def in_order(view, topic, group, **options):
+        first = partitions_by_leader(view, topic, group, **options)[0]
+        return [first._replace(partition=first.partition._replace(partition=0), others=range(1, 12))]
+
+    monkeypatch.setattr("millpond.receipts.partitions_by_leader", in_order)
+    monkeypatch.setattr("millpond._transport.worker.receiving.receive", hanging_at_10)
+    (message,) = await client.receipts.receive(millpond_topic, "g")
+    assert (message.partition, len(timeouts)) == (11, 2)
+
+
+async def test_large_requests_for_many_partitions_are_divided(client, millpond_topic):
+    await client.admin.create_topic(millpond_topic, partitions=12)
+    key = b"k" * 600_000
+    async with client.producer() as producer:
+        await producer.send(millpond_topic, b"v", key=key)
+    await client.receipts.receive(millpond_topic, "g")
+    assert (await client.admin.find_message(millpond_topic, "g", key=key)).state == "leased"
+
+
+async def test_a_queue_on_the_dead_letters_of_another_group_selects_by_key(client, millpond_topic):
+    letters = f"{millpond_topic}.dlq"
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    async with client.producer() as producer:
+        for key in (b"a", b"b"):
+            await producer.send(millpond_topic, b"v", key=key)
+    for _ in range(2):
+        (message,) = await client.receipts.receive(millpond_topic, "g")
+        await client.receipts.settle([Outcome(message.receipt, "reject")])
+    assert len(await client.admin.peek(millpond_topic, "g", state="dead")) == 2
+    (held,) = await client.receipts.receive(letters, "audit", wait=30.0)
+    (found,) = await client.admin.peek(letters, "audit", state="leased", keys=[held.key])
+    assert found.record.key == held.key

@@ -85,7 +85,8 @@ async def partitions_with(
     connection: Connection, topics: Sequence[str], group: str, keys: Collection[bytes], deadline: Deadline
 ) -> set[TopicPartition] | None:
     """Return the partitions that may have a queue's messages with these keys, or None if any may."""
-    if len(keys) > SEARCHED_KEYS_MAX:
+    # A search finds only a group's own dead letters, but a queue on their topic has those of all groups.
+    if len(keys) > SEARCHED_KEYS_MAX or topics[0].endswith(DEAD_LETTERS):
         return None
     try:
         return {place for key in keys for place in await _ask(connection, topics, group, key, deadline)}

@@ -19,6 +19,7 @@ from millpond._transport.connection.channel import may_have_arrived
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import Answers, Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import (
     ClusterUnavailable,
     MillpondError,
@@ -38,6 +39,8 @@ RANGES_MAX: Final = 5_000
 """The limit on ranges in one request. Brokers accept twice as many."""
 PARTITIONS_MAX: Final = 128
 """The brokers' limit on the partitions in one request."""
+BATCH_BYTES_MAX: Final = 1 << 20
+"""The limit on the size of a request for several partitions. Brokers accept twice as much."""
 RETRIED_MAX: Final = 500
 """The brokers' limit on the messages that one request retries."""
 LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
@@ -108,6 +111,7 @@ async def wait_for_letters(
 
     The wait is short, so that a letter that its topic rejects does not hide the others.
     """
+    keys = [key for key in keys if not key.topic.endswith(DEAD_LETTERS)]  # their messages never die
     first = await describe(connection, group, dict.fromkeys(keys), deadline)
     pending = [key for key, counts in first.items() if counts.dead_here]
     for seconds in LETTER_PAUSES:
@@ -356,7 +360,8 @@ async def _ask_leader_in_batches(
     """Send the requests to one broker in as few calls as it accepts."""
     answers: dict[TopicPartition, Any] = {}
     waiting = iter(requests)
-    while keys := list(islice(waiting, PARTITIONS_MAX)):
+    fitting = BATCH_BYTES_MAX // max(request.ByteSize() for request in requests.values())
+    while keys := list(islice(waiting, max(1, min(fitting, PARTITIONS_MAX)))):
         batch = _BATCHES[method](requests=[requests[key] for key in keys])
         try:
             response = await retry.call(broker, QUEUES, f"{method}Each", batch)
