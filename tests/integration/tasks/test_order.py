@@ -220,6 +220,41 @@ def test_a_retried_job_lends_its_turn_to_a_descendant_that_was_called_after_its_
     assert attempts == [1, 2]
 
 
+@pytest.mark.parametrize("is_due_first", [False, True])
+def test_a_retried_job_lends_its_turn_to_a_late_descendant_behind_it(millpond_tasks, is_due_first):
+    app, undoes = App("bank"), []
+    refund = app.task(name="refund", order="all")(lambda: None)
+    following = app.task(name="following", order="all")(lambda: current().wait("go"))
+
+    @app.task(retries=0)
+    def between() -> None:
+        try:
+            current().wait("never")
+        finally:
+            if undoes:
+                with current().undoing():
+                    current().call("refund", refund.using(delay=60).later())
+
+    @app.task(order="all", graceful_cancel=False)
+    def parent() -> None:
+        current().call("between", between.later())
+
+    job, last = parent.enqueue(), following.enqueue()
+    millpond_tasks.drain()
+    undoes.append(True)
+    job.cancel()
+    millpond_tasks.drain()
+    job.retry()
+    if is_due_first:
+        millpond_tasks.advance(60)
+    last.signal("go")
+    millpond_tasks.drain()
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert [(it.state, list(it.errors)) for it in app.jobs(task="refund")] == [("done", [])]
+    assert job.info().is_final
+
+
 def test_jobs_from_before_the_order_run_one_at_a_time(world):
     def hold(customer: str) -> None:
         current().wait("go")

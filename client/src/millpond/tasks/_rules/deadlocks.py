@@ -9,15 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from millpond._jobs.call import lent_line
 from millpond._jobs.history import Entry, JobHistory
 from millpond._jobs.ids import id_of_member, id_of_named_batch
-from millpond._jobs.owner.commands import Cancel
+from millpond._jobs.owner.commands import Cancel, Enqueue
 from millpond._jobs.owner.lines import decode_line
-from millpond._jobs.owner.records import line_of, owned_of
+from millpond._jobs.owner.records import WATCHERS_MAX, line_of, owned_of
 from millpond._jobs.status import Status, decode_status
 from millpond.tasks._raised import Deadlock
 from millpond.tasks._rules.children import unfinished
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask_all, read_history
 from millpond.tasks._rules.port import ROUNDS_MAX, Port
 from millpond.wire.jobs import JOB, LINE
@@ -126,6 +129,8 @@ async def resolve(port: Port, parent: str, children: Sequence[str]) -> None:
         waiting = [status for status in cycle if _needed_line(status)]
         if not waiting:
             return
+        if await _lend_again(port, cycle):
+            continue
         victim = max(map(_rank, waiting))
         reason = f"{_described(cycle)}. Take the values in the same order in all jobs, or enqueue the child"
         commands = [
@@ -134,6 +139,21 @@ async def resolve(port: Port, parent: str, children: Sequence[str]) -> None:
             if _rank(status) == victim
         ]
         await ask_all(port, commands[:TOGETHER])  # the next search finds the others
+
+
+async def _lend_again(port: Port, cycle: Sequence[Status]) -> bool:
+    """Give a retried job's turn to descendants that were called after its end. Returns whether any were."""
+    jobs = Jobs(port, is_worker=True)
+    ids = {status.call.id for status in cycle}
+    commands = []
+    for status in cycle:
+        lender = status.call.lenders.get(status.call.order)
+        watchers = [it for it in owned_of(status).watchers if it.step]
+        has_room = len(owned_of(status).watchers) < WATCHERS_MAX
+        if lender in ids and watchers and has_room and _needed_line(status) == status.call.order:
+            request = jobs.request(is_stored=True, watcher=replace(watchers[-1], ended_lenders=()))
+            commands.append(Enqueue(status.call.id, status.call, request))
+    return bool(commands and await jobs.enqueue_owned(commands))
 
 
 def _rank(status: Status) -> tuple[int, str, str]:
