@@ -911,7 +911,7 @@ class Admin:
         group: The name of the queue's worker group.
         priority: Count only messages of this priority. `None` counts all priorities.
         keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons` and `blocked` to
-            the present messages with these keys. The call then reads the backlog.
+            the present messages with these keys. The call then reads the backlog of their partitions.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:
