@@ -11,7 +11,6 @@ import millpond
 import millpond.sync
 from bench.compare.records import Invoice, ModelRecord
 from bench.compare.settings import MEMBERS, Setting
-from bench.compare.small_batches import open_requests
 from bench.compare.system import (
     QUIET_SECONDS,
     TOGETHER,
@@ -152,6 +151,9 @@ class Millpond(Sender):
             note(record.value)
 
     async def small_batches(self, value: bytes) -> Callable[[], Awaitable[int]]:
+        # It uses private modules, which the earlier release, whose client this is too, has under other names.
+        from bench.compare.small_batches import open_requests  # noqa: PLC0415 - see above
+
         return await open_requests(self.address["bootstrap"], self.topic, value, self._stack)
 
     def model_writer(self) -> Callable[[Iterable[list[ModelRecord]]], None]:
