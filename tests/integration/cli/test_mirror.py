@@ -118,7 +118,7 @@ def test_a_mirror_waits_for_clusters_that_are_down_until_it_is_ended() -> None:
     ("words", "said"),
     [
         ("run", "name the source"),
-        ("run --from {b} --rate nan", "not a number"),
+        ("run --from {b} --rate nan", "not a valid size"),
         ("promote --from {b}", "--from needs --drain"),
         ("promote --drain-timeout 1m", "--drain-timeout needs --drain"),
     ],

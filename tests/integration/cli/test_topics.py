@@ -197,3 +197,13 @@ def test_the_minimum_of_replicas_in_sync_can_be_altered(cli: Cli) -> None:
     name = cli.topic()
     assert cli.text("topic", "alter", name, "--min-insync", "1").startswith(f"altered topic {name}")
     assert "min_insync 3 of 1 replicas" in cli.refusal("topic", "alter", name, "--min-insync", "3")
+
+
+def test_settings_take_units_and_are_stored_as_plain_numbers(cli, name: str) -> None:
+    wanted = ("--config", "retention_ms=7d", "--config", "note.kept_ms=7d", "--timeout", "1m")
+    cli.text("topic", "create", name, *wanted)
+    cli.text("topic", "create", name, *wanted, "--exist-ok")
+    (topic,) = cli.json("topic", "alter", name, "--config", "retention_bytes=1.5GiB")
+    stored = [topic["config"][key] for key in ("retention_ms", "retention_bytes", "note.kept_ms")]
+    assert stored == ["604800000", "1610612736", "7d"]
+    assert "retention_ms" in cli.refusal("topic", "alter", name, "--config", "retention_ms=7MB")

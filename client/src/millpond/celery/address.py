@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-import math
 import re
 from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote
 
 from millpond.errors import InvalidConfig
+from millpond.wire.amounts import seconds_in
 
 SCHEME: Final = "millpond"
 FORM: Final = "millpond://[user:password@ or :token@]host:port[,host:port][/namespace][?option=value]"
@@ -26,7 +26,7 @@ _COMPANIONS: Final = (".critical", ".high", ".low", ".background", ".dlq")
 
 
 def _seconds(text: str) -> float:
-    if not 0 < (seconds := float(text)) < math.inf:
+    if not (seconds := seconds_in(text)):
         raise ValueError(text)
     return seconds
 

@@ -27,6 +27,7 @@ from millpond.cli.hints import is_default_cluster, remember
 from millpond.cli.output import FORMATS, FORMATS_HELP, object_text, say
 from millpond.cli.similar import suggesting
 from millpond.cli.terminal import harmless
+from millpond.cli.values import Seconds
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.text_files import text_of
 
@@ -71,7 +72,7 @@ def common_with(timeout_help: str) -> Callable[[Callable[..., Any]], Callable[..
     """Like `common`, for a command whose --timeout has a further meaning."""
     timeout_option = click.option(
         "--timeout",
-        type=click.FloatRange(0, TIMEOUT_SECONDS_MAX, min_open=True),
+        type=Seconds(0, TIMEOUT_SECONDS_MAX, min_open=True),
         metavar="SECONDS",
         help=timeout_help,
     )

@@ -1,4 +1,4 @@
-"""Parses times, durations, addresses and counts that people type.
+"""Parses times, addresses and counts that people type.
 
 This module does not use click, so that Django's command can use it too. `values` adapts it for click.
 """
@@ -7,19 +7,11 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
-_UNITS: Final = {
-    "w": "weeks",
-    "d": "days",
-    "h": "hours",
-    "m": "minutes",
-    "s": "seconds",
-    "ms": "milliseconds",
-}
-_AGO: Final = re.compile(r"-(?:(?:\d{1,18})(?:ms|[wdhms]))+", re.ASCII)
-_SPAN: Final = re.compile(r"(\d+)(ms|[wdhms])", re.ASCII)
+from millpond.wire.amounts import seconds_in
+
 _LONG_NUMBER: Final = re.compile(r"1\d{9,}(?:[.,]\d*)?", re.ASCII)
 """A Unix time in any unit. `fromisoformat` would read 1801011200123.0 as a time in the year 1801."""
 LEVELS: Final = ("debug", "info", "warning", "error")
@@ -28,10 +20,10 @@ PORT_MAX: Final = 65_535
 
 def time_of(text: str, now: datetime) -> datetime:
     """Return the aware datetime of a text. Raises ValueError if it is not a time."""
-    if _AGO.fullmatch(text):
+    if text.startswith("-") and text[-1].isalpha():
         try:
-            spans = (timedelta(**{_UNITS[unit]: int(number)}) for number, unit in _SPAN.findall(text))
-            return now - sum(spans, timedelta())
+            with suppress(ValueError):
+                return now - timedelta(seconds=seconds_in(text[1:]))
         except OverflowError:
             raise ValueError(f"{text!r} is too long ago") from None
     if _LONG_NUMBER.fullmatch(text):
@@ -47,17 +39,6 @@ def time_of(text: str, now: datetime) -> datetime:
         raise ValueError(
             f"{text!r} is not a time; write it like 2026-11-21T08:00:00Z, or -1h for an hour ago"
         ) from None
-
-
-def seconds_in(text: str, what: str = "time") -> float:
-    """Return the seconds of a number, or of a text such as 30m or 1h30m. Raises ValueError."""
-    now = datetime.now(UTC)
-    try:
-        if text.replace(".", "", 1).isdecimal():
-            return float(text)
-        return (now - time_of(f"-{text}", now)).total_seconds()
-    except ValueError:
-        raise ValueError(f"{text!r} is not a valid {what}; write it like 30s, 15m, 1h30m or 2d") from None
 
 
 def address_in(text: str) -> tuple[str, int]:

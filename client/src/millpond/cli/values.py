@@ -14,9 +14,10 @@ import click
 from millpond._core.mistaken_times import is_future
 from millpond.cli.texts import LEVELS as LEVELS  # noqa: PLC0414 - commands import it from here
 from millpond.cli.texts import PORT_MAX as PORT_MAX  # noqa: PLC0414 - commands import it from here
-from millpond.cli.texts import address_in, seconds_in
+from millpond.cli.texts import address_in
 from millpond.cli.texts import time_of as time_of  # noqa: PLC0414 - commands import it from here
 from millpond.cli.worker_options import WORKER_OPTIONS
+from millpond.wire import amounts
 
 OFFSET_MAX: Final = (1 << 63) - 1
 
@@ -40,24 +41,41 @@ _NUMBER: Final = re.compile(r"\d*\.?\d+", re.ASCII)
 
 def seconds_of(text: str, what: str = "delay") -> float:
     """Return the seconds of a number, or of a text such as 30m or 1h30m. Raises BadParameter."""
-    return _parsed(partial(seconds_in, what=what), text)
+    return _parsed(partial(amounts.seconds_in, what=what), text)
 
 
 class Seconds(click.FloatRange):
-    """The type of an option that takes seconds, or a text such as 30m."""
+    """The type of an option that takes seconds, or a duration such as 30m."""
+
+    units, unit = amounts.TIMES, "s"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Convert a number or a duration such as 30m to seconds, and check the range."""
-        return super().convert(_parse_duration(value) if isinstance(value, str) else value, param, ctx)
+        """Convert a text to a number of `unit`, and check the range."""
+        if isinstance(value, str) and (value, self.unit) != ("inf", "s"):
+            value = _parsed(partial(amounts.amount_in, units=self.units, unit=self.unit), value.strip())
+        return super().convert(value, param, ctx)
 
 
-def _parse_duration(text: str) -> float:
-    if _NUMBER.fullmatch(number := text.strip().removesuffix("s")):
-        return float(number)
-    try:
-        return float(text)
-    except ValueError:
-        return seconds_of(text.strip(), "time")
+class Milliseconds(Seconds):
+    """The same for an option whose bare number is in milliseconds."""
+
+    unit = "ms"
+
+
+class Mebibytes(Seconds):
+    """The same for an option that takes MiB, or a size such as 20MB."""
+
+    units, unit = amounts.SIZES, "MiB"
+
+
+class Bytes(click.IntRange):
+    """The type of an option that takes bytes, or a size such as 64kB."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Convert a size to bytes, and check the range."""
+        return super().convert(
+            _parsed(partial(amounts.whole_in, units=amounts.SIZES), str(value)), param, ctx
+        )
 
 
 def retries_of(
@@ -79,7 +97,7 @@ def retries_of(
             f"{number} needs a unit; write {count}{number}s for one retry after {number} seconds"
         )
     try:
-        return [_parse_duration(wait) for wait in text.split(",") if wait.strip()]
+        return [seconds_of(wait.strip()) for wait in text.split(",") if wait.strip()]
     except click.BadParameter:
         raise click.BadParameter(
             f"{text!r} is not a list of seconds such as 5,60,3600 or 5s,1m,1h, nor a count such as 3x"

@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, NamedTuple
 
-from millpond.cli.texts import LEVELS, address_in, count_in, seconds_in
+from millpond.cli.texts import LEVELS, address_in, count_in
+from millpond.wire.amounts import SIZES, amount_in, seconds_in
 
 
 class Option(NamedTuple):
@@ -27,10 +27,13 @@ class Option(NamedTuple):
 
 
 def _grace_in(text: str) -> float:
-    with suppress(ValueError):
-        if (seconds := float(text)) >= 0:  # "inf" waits for all jobs
-            return seconds
-    return seconds_in(text)
+    return float(text) if text == "inf" else seconds_in(text)  # "inf" waits for all jobs
+
+
+def _memory_in(text: str) -> int:
+    if (mebibytes := amount_in(text, SIZES, "MiB")) < 1:
+        raise ValueError(f"{text!r} is less than 1MiB")
+    return int(mebibytes * (1 << 20))
 
 
 def _one_of(*words: str) -> Callable[[str], str]:
@@ -54,7 +57,7 @@ WORKER_OPTIONS: Final = (
     Option(
         "max_memory",
         "Replace a pool process if its memory usage exceeds this limit after a job.",
-        lambda text: count_in(text) << 20,
+        _memory_in,
         "MIB",
     ),
     Option(

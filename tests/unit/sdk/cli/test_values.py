@@ -11,7 +11,17 @@ import pytest
 from millpond._core.mistaken_times import time_resembling
 from millpond.cli.commands.consume import outage_timeout_s
 from millpond.cli.session import CommonOptions
-from millpond.cli.values import headers_of, position_of, separator_of, settings_of, time_of
+from millpond.cli.values import (
+    Bytes,
+    Mebibytes,
+    Milliseconds,
+    Seconds,
+    headers_of,
+    position_of,
+    separator_of,
+    settings_of,
+    time_of,
+)
 from millpond.cli.worker_options import WORKER_OPTIONS
 
 NOW = datetime(2026, 11, 21, 12, 0, tzinfo=UTC)
@@ -28,6 +38,7 @@ NOW = datetime(2026, 11, 21, 12, 0, tzinfo=UTC)
         ("-1w", timedelta(weeks=1)),
         ("-1h30m", timedelta(minutes=90)),
         ("-0s", timedelta()),
+        ("-1.5h", timedelta(minutes=90)),
     ],
 )
 def test_a_time_may_say_how_long_ago(text: str, ago: timedelta) -> None:
@@ -55,7 +66,7 @@ def test_a_time_without_a_zone_is_local_and_always_aware(text: str) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "-", "-h", "-1", "-1y", "1h", "-1h-", "yesterday", "2026-13-01", "-1.5h", "0001-01-01", "-٣h"],
+    ["", "-", "-h", "-1", "-1y", "1h", "-1h-", "yesterday", "2026-13-01", "-1,5h", "0001-01-01", "-٣h"],
 )
 def test_an_invalid_time_is_refused_with_an_example(text: str) -> None:
     try:
@@ -143,3 +154,19 @@ def test_grace_is_any_number_of_seconds_or_a_span() -> None:
     for text in ("-1", "nan", "soon"):
         with pytest.raises(ValueError, match="not a valid time"):
             parse(text)
+
+
+@pytest.mark.parametrize(
+    ("kind", "numbers"),
+    [
+        (Seconds(), {"90": 90, ".5s": 0.5, "1.5h": 5400, "1h05m": 3900, "1.5ms": 0.0015, "inf": math.inf}),
+        (Milliseconds(), {"250": 250, "1.5s": 1500}),
+        (Mebibytes(), {"20": 20, "0.5": 0.5, "1GiB": 1024, "20MB": 20e6 / 2**20}),
+        (Bytes(), {"4096": 4096, "1_000": 1000, "64kB": 64_000, "10MiB": 10 << 20, "1.5KiB": 1536}),
+    ],
+)
+def test_an_option_takes_units_and_a_bare_number_keeps_its_own(kind, numbers: dict[str, float]) -> None:
+    assert {text: kind(text) for text in numbers} == numbers
+    for text in ("", "nan", "-1", "1h30", "1h1MB", "1mb", "0.5B5"):
+        with pytest.raises(click.BadParameter):
+            kind(text)

@@ -22,6 +22,7 @@ from millpond.cli.columns import Columns
 from millpond.cli.load import SteadyLoad, latencies_of
 from millpond.cli.sending import SEND_RECORDS_MAX, SendCounts, Sender
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.cli.values import Bytes, Milliseconds, Seconds
 
 if TYPE_CHECKING:
     from millpond import Client
@@ -84,14 +85,14 @@ def _with_bench_options(
         ),
         click.option(
             "--size",
-            type=click.IntRange(min=1),
+            type=Bytes(min=1),
             default=100,
             show_default=True,
             help="Size of each value, in bytes.",
         ),
         click.option(
             "--batch-bytes",
-            type=click.IntRange(min=1),
+            type=Bytes(min=1),
             default=262_144,
             show_default=True,
             help="Size at which a batch is sent.",
@@ -203,10 +204,8 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
 @click.option(
     "--rate", type=click.FloatRange(1, 100_000), default=500, show_default=True, help="Messages per second."
 )
-@click.option(
-    "--seconds", type=click.FloatRange(1, 3600), default=30, show_default=True, help="Test duration."
-)
-@click.option("--size", type=click.IntRange(min=8), default=200, show_default=True, help="Size in bytes.")
+@click.option("--seconds", type=Seconds(1, 3600), default=30, show_default=True, help="Test duration.")
+@click.option("--size", type=Bytes(min=8), default=200, show_default=True, help="Size in bytes.")
 @click.option(
     "--keys",
     type=click.IntRange(min=0),
@@ -215,7 +214,7 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
 )
 @click.option(
     "--p99-ms",
-    type=click.FloatRange(min=0, min_open=True),
+    type=Milliseconds(min=0, min_open=True),
     default=250,
     show_default=True,
     help="Maximum allowed p99 latency for handling a message.",

@@ -32,7 +32,7 @@ from millpond.cli.progress import move_bar
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, common_with, with_client
 from millpond.cli.standby_text import status_lines
 from millpond.cli.tolerance import tolerance_as_json, tolerance_text, warn_of_fewer_replicas, warn_of_restart
-from millpond.cli.values import Seconds, seconds_of
+from millpond.cli.values import Mebibytes, Seconds, seconds_of
 from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout
 
 if TYPE_CHECKING:
@@ -427,7 +427,7 @@ def drain(common: CommonOptions, broker: int) -> None:
 )
 @click.option(
     "--throttle",
-    type=click.FloatRange(0, 1e6, min_open=True),
+    type=Mebibytes(0, 1e6, min_open=True),
     metavar="MIB",
     help="Copy rate for all moves, in MiB per second, on top of new writes.  [initially: 20]",
 )
@@ -472,7 +472,7 @@ def balance(
 @click.option("--replicas", type=click.IntRange(min=1), help="Replicas per partition.  [default: unchanged]")
 @click.option(
     "--throttle",
-    type=click.FloatRange(0, min_open=True),
+    type=Mebibytes(0, min_open=True),
     metavar="MIB",
     help="Copy rate for all moves, in MiB per second, on top of new writes.",
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -29,7 +28,7 @@ from millpond.cli.session import (
 )
 from millpond.cli.source_cluster import Source, about_source, source_options
 from millpond.cli.standby_text import promoted_lines, rehearsed_lines, span_text, status_lines
-from millpond.cli.values import Seconds
+from millpond.cli.values import Mebibytes, Seconds
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -70,12 +69,6 @@ def command() -> None:
     """
 
 
-def _not_nan(_context: click.Context, _parameter: click.Parameter, number: float | None) -> float | None:
-    if number is not None and math.isnan(number):  # it passes every range
-        raise click.BadParameter("nan is not a number")
-    return number
-
-
 async def _until_up(attempt: Callable[[], Awaitable[T]], on_outage: Callable[[MillpondError], None]) -> T:
     """Repeat something for as long as a cluster is down, and tell `on_outage` each time."""
     while True:
@@ -104,15 +97,13 @@ async def _as_source(opening: Awaitable[Client]) -> AsyncIterator[Client]:
 @click.option(
     "--every",
     type=Seconds(min=0.05, max=DAY_SECONDS),
-    callback=_not_nan,
     default=2.0,
     metavar="DURATION",
     help="Interval between recovery points.  [default: 2s]",
 )
 @click.option(
     "--rate",
-    type=click.FloatRange(0.001, 1e6),
-    callback=_not_nan,
+    type=Mebibytes(0.001, 1e6),
     metavar="MIB",
     help="Copy rate limit, in MiB per second.  [default: no limit]",
 )
@@ -244,7 +235,6 @@ class _MirrorLog(RecordBar):
 @click.option(
     "--max-age",
     type=Seconds(min=0, min_open=True),
-    callback=_not_nan,
     metavar="DURATION",
     help="Exit with status 3 unless the cluster is a standby lagging by at most DURATION.",
 )
@@ -282,14 +272,12 @@ def status(common: CommonOptions, *, max_age: float | None) -> int:
 @click.option(
     "--drain-timeout",
     type=Seconds(min=0, max=DAY_SECONDS),
-    callback=_not_nan,
     metavar="DURATION",
     help="Time allowed for the source's running jobs to finish.  [default: 60s]",
 )
 @click.option(
     "--max-age",
     type=Seconds(min=0, min_open=True),
-    callback=_not_nan,
     metavar="DURATION",
     help="Fail if the standby's lag exceeds DURATION.",
 )

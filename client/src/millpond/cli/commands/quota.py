@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -10,14 +9,13 @@ import click
 from millpond.cli.app import CommandGroup
 from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
+from millpond.cli.values import Bytes
 
 if TYPE_CHECKING:
     from millpond.admin.rights import QuotaUsage
     from millpond.client import Client
 
 LIMITS = ("write_rate", "read_rate", "connections", "stored_bytes", "topics", "partitions", "groups")
-_UNITS = {"": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
-_NUMBER = re.compile(r"([0-9]{1,18})(|[kKMGT]B)", re.ASCII)
 
 
 @click.group("quota", cls=CommandGroup)
@@ -47,15 +45,8 @@ def _parse_limits(
         name, equals, text = word.partition("=")
         if not equals or name not in LIMITS:
             raise click.BadParameter(f"{word!r} is not LIMIT=VALUE with one of {', '.join(LIMITS)}")
-        found[name] = None if text == "none" else _parse_quantity(text)
+        found[name] = None if text == "none" else Bytes(min=0)(text)
     return found
-
-
-def _parse_quantity(text: str) -> int:
-    found = _NUMBER.fullmatch(text)
-    if found is None:
-        raise click.BadParameter(f"{text!r} is not a number such as 500, 64kB, 10MB or 2GB")
-    return int(found[1]) * _UNITS[found[2].upper()]
 
 
 @command.command("set")

@@ -25,7 +25,7 @@ from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.session import CommonOptions, common, guard_log_handlers, with_client
 from millpond.cli.similar import closest
 from millpond.cli.terminal import lift_guard
-from millpond.cli.values import seconds_of, worker_options
+from millpond.cli.values import Seconds, worker_options
 from millpond.wire.errors import MillpondError, UnknownTask
 
 if TYPE_CHECKING:
@@ -168,10 +168,6 @@ def _app_and_id(
     return (None if len(words) == 1 else words[0]), words[-1]
 
 
-def _seconds(_context: click.Context, _parameter: click.Parameter, text: str | None) -> float | None:
-    return None if text is None else seconds_of(text, "time")
-
-
 _job: Final = click.argument("job", nargs=-1, required=True, metavar="[APP] ID", callback=_app_and_id)
 _field: Final = click.option(
     "--field", metavar="NAME=VALUE", help="Jobs with this argument, such as order.id=17."
@@ -259,7 +255,7 @@ def list_jobs(common: CommonOptions, app: str | None, **wanted: Any) -> None:
 @command.command("show")
 @_job
 @click.option(
-    "--wait", callback=_seconds, metavar="SECONDS", help="First wait up to this long for the job to finish."
+    "--wait", type=Seconds(), metavar="SECONDS", help="First wait up to this long for the job to finish."
 )
 @click.option("--follow", is_flag=True, help="First stream the job's output until it finishes.")
 @click.option(
@@ -303,7 +299,7 @@ def show(
 @command.command("enqueue")
 @click.argument("words", nargs=-1, required=True, metavar="[APP] TASK", callback=_app_and_id)
 @click.option("--args", "text", default="{}", metavar="JSON", help="The keyword arguments, as a JSON object.")
-@click.option("--delay", callback=_seconds, metavar="SECONDS", help="Delay before the job runs.")
+@click.option("--delay", type=Seconds(), metavar="SECONDS", help="Delay before the job runs.")
 @click.option("--id", metavar="ID", help="Job ID. Repeating the command returns the same job.")
 @click.option(
     "--keep-existing",

@@ -18,7 +18,7 @@ from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import move_bar
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.tolerance import warn_of_fewer_replicas
-from millpond.cli.values import TIMES, position, settings_of
+from millpond.cli.values import TIMES, Mebibytes, position, settings_of
 from millpond.wire.names import BROKER_ID_MAX, is_reserved_name
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ def delete(common: CommonOptions, name: str) -> None:
 )
 @click.option(
     "--throttle",
-    type=click.FloatRange(0, 1e6, min_open=True),
+    type=Mebibytes(0, 1e6, min_open=True),
     metavar="MIB",
     help="With --replicas: copy rate in MiB per second, on top of new writes.",
 )

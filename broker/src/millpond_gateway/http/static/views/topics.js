@@ -22,7 +22,7 @@ const COLUMNS = [
 
 function NewTopic({ close }) {
   async function submit({ name, partitions, replicas, cleanup, days }) {
-    const config = { cleanup_policy: cleanup, ...(days && { retention_ms: Math.round(days * DAY_MS) }) };
+    const config = { cleanup_policy: cleanup, ...(days && { retention_ms: Number.isNaN(Number(days)) ? days : Math.round(days * DAY_MS) }) };
     await api("POST", "/v1/topics", { body: { name, partitions: Number(partitions), replicas: replicas ? Number(replicas) : null, config } });
     go(href(["topics", name]));
   }
@@ -32,7 +32,7 @@ function NewTopic({ close }) {
       <div class="fields">
         <${Field} label="Partitions" name="partitions" type="number" min="1" initial="3" required />
         <${Field} label="Replicas" name="replicas" type="number" min="1" placeholder="default" />
-        <${Field} label="Retention (days)" name="days" type="number" min="0.001" step="any" placeholder="default" />
+        <${Field} label="Retention (days)" name="days" pattern="[0-9.].*" placeholder="default" hint="Or with a unit: 12h." />
       </div>
       <${Field} label="Cleanup policy" name="cleanup" hint="Other settings can be changed once the topic exists."
         options=${[["delete", "Delete old messages"], ["compact", "Keep the latest message per key"], ["both", "Both"]]} />
