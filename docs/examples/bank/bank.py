@@ -1,27 +1,30 @@
-"""A bank that moves money exactly once, whenever it is killed.
-
-An order is JSON such as {"id": 7, "from": "ann", "to": "bob", "cents": 250}, in the topic "transfers" or the
-work queue "payments". With "in_seconds" it is carried out later.
-"""
+"""A bank that moves money exactly once, whenever it is killed. README.md describes its orders."""
 
 import asyncio
 import json
 from functools import partial
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
+
+import msgspec
 
 import millpond
 from millpond import Changes, Record, Table
 
 OPENING_CENTS = 10_000
-JSON: dict[str, Any] = {
-    "value_serializer": lambda value: json.dumps(value).encode(),
-    "value_deserializer": json.loads,
-}
+JSON: dict[str, Any] = {"value_serializer": msgspec.json.encode, "value_deserializer": msgspec.json.decode}
+Cents = Annotated[int, msgspec.Meta(ge=0)]
+Delay = Annotated[float, msgspec.Meta(ge=0, le=365 * 86_400)]
+Order = TypedDict("Order", {"from": str, "to": str, "cents": Cents, "in_seconds": NotRequired[Delay | None]})
 
 
 async def book(balances: Table[bytes, int], record: Record[bytes, bytes], transaction: Changes) -> None:
     """Carry out one order. Its statement, both balances and the order's being done count together."""
-    order = json.loads(record.value)
+    try:
+        msgspec.json.decode(record.value or b"", type=Order)
+        order = json.loads(record.value)
+    except (msgspec.DecodeError, ValueError):  # raising would stop the bank at this record at every start
+        transaction.send("rejected", record.value)
+        return
     if delay := order.pop("in_seconds", None):
         transaction.schedule("payments", json.dumps(order).encode(), delay=delay)
         return
@@ -36,7 +39,7 @@ async def book(balances: Table[bytes, int], record: Record[bytes, bytes], transa
 async def main() -> None:
     """Carry out orders until the program is ended."""
     async with millpond.connect() as client:
-        for topic in ("transfers", "payments", "statements"):
+        for topic in ("transfers", "payments", "statements", "rejected"):
             await client.admin.create_topic(topic, exist_ok=True)
         await client.admin.create_topic("balances", config={"cleanup_policy": "compact"}, exist_ok=True)
         async with (

@@ -3,6 +3,7 @@
 import argparse
 import time
 
+from arro3.core import RecordBatch, Table  # installed with deltalake
 from deltalake import CommitProperties, DeltaTable, Transaction, write_deltalake
 from deltalake.exceptions import CommitFailedError
 
@@ -10,7 +11,7 @@ import millpond.sync
 from millpond import TopicPartition
 from millpond.errors import OffsetOutOfRange
 
-RECORDS_MAX = 100_000  # from each partition in one commit, which limits memory
+COMMIT_BYTES = 64 << 20  # a commit ends with the batch that reaches this size, which limits memory
 
 
 def check_offsets_apply(table: DeltaTable, loaded_version: int | None) -> None:
@@ -38,9 +39,14 @@ def copy(
     else:
         raise SystemExit(f"topic {topic} was recreated, so the table's offsets do not apply; use a new table")
 
-    stop = {key: min(end, start[key] + RECORDS_MAX) for key, end in ends.items()}
-    with client.consumer(topic, start=start, stop=stop, on_gap="raise") as consumer:
-        records = consumer.read_all()
+    with client.consumer(topic, start=start, stop=ends, on_gap="raise") as consumer:
+        batches, size = [], 0
+        for batch in consumer.batches():
+            batches.append(RecordBatch.from_arrow(batch))
+            size += batches[-1].nbytes
+            if size >= COMMIT_BYTES:
+                break
+        records = Table.from_batches(batches) if batches else consumer.read_all()  # no rows, but a schema
         reached = {key: consumer.position(*key) for key in start}
     if client.admin.describe_topic(topic).id != topic_id:
         raise SystemExit(f"topic {topic} was recreated while it was read; use a new table")
@@ -68,10 +74,15 @@ def main() -> None:
             write_deltalake(options.table, nothing.read_all(), mode="ignore")
         while True:
             ends = client.admin.list_offsets(options.topic, at="end")
+            table = DeltaTable(options.table)
+            version = table.version()
             try:
-                while copy(client, options.topic, DeltaTable(options.table), ends):
-                    pass
-            except CommitFailedError:
+                while copy(client, options.topic, table, ends):
+                    table = DeltaTable(options.table)
+                    version = table.version()
+            except CommitFailedError as error:
+                if DeltaTable(options.table).version() == version:
+                    raise SystemExit(f"cannot write to the table: {error}") from None
                 continue  # another run was faster, so resume from its offsets
             except OffsetOutOfRange as error:
                 raise SystemExit(f"the topic has a gap after the table's last rows: {error}") from None

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -10,6 +9,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
+from store import measurement_in
 
 import millpond
 from millpond.errors import MillpondError
@@ -33,12 +33,8 @@ async def ingest(request: Request) -> Response:
         return JSONResponse({"error": "say who you are: Authorization: Bearer DEVICE"}, 401)
     body = await request.body()
     try:
-        measurement = json.loads(body)
-        float(measurement["value"]), str(measurement["name"])
-        is_valid = isinstance(measurement["id"], str) and measurement["id"] != ""
-    except (ValueError, KeyError, TypeError):
-        is_valid = False
-    if not is_valid:
+        measurement_in(body)
+    except ValueError:
         return JSONResponse({"error": 'send {"id": "a new UUID", "name": "cpu", "value": 0.5}'}, 400)
     ack = await request.state.producer.send(TOPIC, body, key=device.encode())
     return JSONResponse({"partition": ack.partition, "offset": ack.offset}, 201)

@@ -18,7 +18,7 @@ QUEUE = "$queue/readings"
 
 
 def store(payload: bytes) -> None:
-    """Raises ValueError for what is no reading."""
+    """Append a reading to the file. Raises if the payload is not one."""
     reading = json.loads(payload)
     with Path("readings.txt").open("a") as file:
         file.write(f"{reading['celsius']:.1f}\n")
@@ -38,7 +38,7 @@ def on_message(client: mqtt.Client, _: Any, message: mqtt.MQTTMessage) -> None:
     try:
         store(message.payload)
         outcome = "$ack"
-    except ValueError as error:  # it will never be one
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:  # it will never be one
         outcome = "$reject"
         answer.UserProperty = ("reason", f"{told['source-topic']}: {error}")
     except OSError:  # the disk is full: again later

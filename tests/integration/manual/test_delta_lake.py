@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pyarrow as pa
 import pytest
-from deltalake import DeltaTable
+from deltalake import DeltaTable, TableFeatures
 from deltalake.exceptions import CommitFailedError
 
 from millpond.testing import LocalCluster
@@ -104,3 +104,30 @@ def test_a_table_whose_offsets_may_not_match_its_rows_gets_no_more(
         with pytest.raises(SystemExit):
             main()
     assert places_in(table) == before == [(0, 0), (0, 1), (0, 2)][: 1 if change == "restored" else 3]
+
+
+def test_a_backlog_takes_commits_of_bounded_size(millpond_cluster, name, tmp_path, monkeypatch, capsys):
+    main, table = runpy.run_path(str(SINK))["main"], tmp_path / "table"
+    monkeypatch.setitem(main.__globals__, "COMMIT_BYTES", 1 << 20)
+    monkeypatch.setattr(sys, "argv", ["sink.py", name, str(table)])
+    with millpond_cluster.sync_client() as client, client.producer() as producer:
+        client.admin.create_topic(name, partitions=2)
+        for number in range(200):
+            producer.send(name, os.urandom(100_000), partition=number % 2, headers={"a": b"b"})
+    main()
+    rows = [int(line.split()[1]) for line in capsys.readouterr().out.splitlines()]
+    assert max(rows) < 100
+    assert places_in(table) == [(partition, offset) for partition in (0, 1) for offset in range(100)]
+
+
+def test_a_table_that_cannot_be_written_ends_the_sink(millpond_cluster, name, tmp_path, monkeypatch):
+    main, table = runpy.run_path(str(SINK))["main"], tmp_path / "table"
+    monkeypatch.setattr(sys, "argv", ["sink.py", name, str(table)])
+    with millpond_cluster.sync_client() as client, client.producer() as producer:
+        client.admin.create_topic(name, partitions=1)
+        main()
+        DeltaTable(table).alter.add_feature(TableFeatures.RowTracking, allow_protocol_versions_increase=True)
+        producer.send(name, b"v")
+    with pytest.raises(SystemExit) as ended:
+        main()
+    assert ended.value.code

@@ -199,6 +199,10 @@ def test_readings_of_sensors_wait_until_they_are_stored(example: Example, sync_c
             assert readings.read_text().splitlines() == ["21.5", "7.0", "8.0"]
             (dead,) = sync_client.admin.peek("readings", "storage", state="dead")
             assert dead.reason.startswith("sensors/kitchen/temperature: Expecting value")
+            with example.running("worker.py", "storage-3"):
+                example.run("sensor.py", "attic", "{}", "[]", '{"celsius": null}', '{"celsius": 9}')
+                until(lambda: readings.read_text().endswith("9.0\n"))
+                until(lambda: len(sync_client.admin.peek("readings", "storage", state="dead")) == 4)
         finally:
             gateway.terminate()
 
@@ -220,3 +224,24 @@ def test_an_import_gathers_its_texts_and_leaves_out_the_one_that_the_model_canno
     }
     assert all(length == len(text) for text, (length, _) in vectors.items())
     assert max(gathered for _, gathered in vectors.values()) > 1
+
+
+@pytest.mark.parametrize("example", ["bank"], indirect=True)
+def test_an_invalid_order_does_not_stop_the_bank(example: Example, sync_client) -> None:
+    order = {"id": 1, "from": "ann", "to": "bob", "cents": 250}
+    changes = ({"cents": "250"}, {"cents": -1}, {"to": None}, {"in_seconds": "soon"}, {})
+    *invalid, valid = b"broken", *(json.dumps(order | each).encode() for each in changes)
+
+    def values(topic: str) -> list[bytes]:
+        with sync_client.consumer(topic, stop="end") as consumer:
+            return sorted(record.value for record in consumer)
+
+    for topic in ("transfers", "statements"):
+        sync_client.admin.create_topic(topic, exist_ok=True)
+    with sync_client.producer() as producer:
+        for value in (*invalid, valid):
+            producer.send("transfers", value, partition=0)
+    with example.running("bank.py"):
+        until(lambda: values("statements") != [])
+    assert [json.loads(each) for each in values("statements")] == [order | {"paid": True}]
+    assert values("rejected") == sorted(invalid)

@@ -133,3 +133,17 @@ def test_a_recreated_topic_loses_no_measurement_and_a_resent_one_is_stored_once(
             stored = Site(tmp_path, cluster).stored()
             client.admin.delete_topic("metrics")
     assert sorted(stored) == [("x", "a"), ("x", "b"), ("x", "c")]
+
+
+def test_an_invalid_record_is_set_aside_and_the_next_one_is_stored(tmp_path: Path) -> None:
+    shutil.copy(EXAMPLE / "store.py", tmp_path)
+    good = {"id": "a", "name": "bytes", "value": 2**64 - 1}
+    changes = ({"name": "door \ud83d"}, {"name": {}}, {"value": 10**400}, {"value": "nan"}, {})
+    with LocalCluster() as cluster, cluster.sync_client() as client:
+        client.admin.create_topic("metrics", partitions=1)
+        with client.producer() as producer:
+            for body in (b"\xff", b"[]", *(json.dumps(good | each).encode() for each in changes)):
+                producer.send("metrics", body, key=b"x")
+        assert Site(tmp_path, cluster).stored() == {("x", "a"): 2.0**64}
+    with closing(sqlite3.connect(tmp_path / "metrics.db")) as database:
+        assert database.execute("SELECT count(*) FROM rejected").fetchone() == (6,)
