@@ -78,6 +78,13 @@ async def test_links_outlive_the_port_until_they_are_aborted(connected):
     assert not link.is_open
 
 
+async def test_a_link_with_tls_keeps_at_least_one_whole_record_while_it_is_paused():
+    transport = Mock()
+    Echo().connection_made(transport)
+    limits = transport.set_read_buffer_limits.call_args.kwargs
+    assert (1 << 14) + 2048 < limits["low"] < limits["high"] < 32 << 10
+
+
 async def test_closing_the_link_of_a_client_that_has_gone_raises_nothing():
     transport = Mock(**{"is_closing.return_value": False, "write_eof.side_effect": OSError("not connected")})
     link = Echo()

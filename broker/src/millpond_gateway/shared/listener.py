@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Generic, TypeVar, cast
@@ -31,6 +32,11 @@ READ_BYTES_MAX: Final = 256 << 10
 COPIES: Final = 4
 """How often a client's bytes are in memory on their way to a broker: as a frame, decoded, as a batch, and in
 the request that carries it.
+"""
+TLS_BYTES: Final = 20 << 10
+"""How much TLS reads from a socket at a time, and keeps for a paused link. That is outside the budget, and
+asyncio's defaults take almost 1 MiB for each client. It must exceed the largest TLS record, or reading would
+never resume.
 """
 UNREAD_BYTES_MAX: Final = 8 << 20
 """The most that `receive_unread` reads: more than a socket's buffer holds."""
@@ -57,6 +63,8 @@ class Link(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self._unsent_bytes_max)
+        if (limit_reading := getattr(transport, "set_read_buffer_limits", None)) is not None:  # only with TLS
+            limit_reading(high=TLS_BYTES + 1, low=TLS_BYTES)
         self._socket = transport.get_extra_info("socket")
         self.open_links.add(self)
 
@@ -190,6 +198,8 @@ class Listener(Generic[L]):
         self._read_buffer = memoryview(bytearray(READ_BYTES_MAX))
         self._files = [file for file in (certificate, key) if file is not None]
         self._tls = load_tls_context(self._files, option)
+        if self._tls is not None:
+            SSLProtocol.max_size = TLS_BYTES  # asyncio has this setting only for the whole process
         raise_descriptor_limit()
 
     @asynccontextmanager

@@ -13,6 +13,7 @@ from millpond.gateways import SharedToken
 from millpond_gateway.kafka.calls import Api, Caller, DeferredAnswer
 from millpond_gateway.kafka.connection import Connection
 from millpond_gateway.kafka.gateway import Gateway, Options
+from millpond_gateway.shared.budget import Budget
 from millpond_gateway.shared.credential import Credential
 from millpond_gateway.shared.tasks import Background
 from tests.support.waiting import until
@@ -40,7 +41,8 @@ async def test_a_failed_request_closes_the_connection_if_its_jwt_has_ended(has_e
     clusters = SimpleNamespace(use=lambda _: nullcontext(cluster), refuses_anonymous=False)
     link = Mock()
     async with Background() as background:
-        gateway = Gateway(Options(), clusters, None, background, None)
+        clusters.background = background
+        gateway = Gateway(Options(), clusters, None, None, Budget())
         caller = Caller(gateway, "127.0.0.1", ("127.0.0.1", 9092), is_encrypted=False)
         caller.use_credential(Credential(shared=SharedToken("ada", "jwt", math.inf)))
         connection = Connection(link, caller, {LIST_GROUPS: Api(LIST_GROUPS, 0, 0, handle)})
