@@ -34,19 +34,24 @@ def consumed(cli: Cli, topic: str, *words: str) -> bytes:
 def test_lines_go_in_and_come_out_as_the_bytes_they_are(cli: Cli) -> None:
     topic = cli.topic()
     lines = [b"one", b"", b"\xff\x00\xfe", b"a\r", "ü\u2028x".encode(), b"last"]
-    assert produced(cli, topic, b"\n".join(lines)) == "6 records acknowledged\n"
+    assert produced(cli, topic, b"\n".join(lines), "--input", "bytes") == "6 records acknowledged\n"
     assert consumed(cli, topic) == b"".join(line + b"\n" for line in lines)
     assert [
         partition["high_watermark"] for partition in cli.json("topic", "describe", topic)[0]["partitions"]
     ] == [6]
 
 
-def test_a_sheet_is_sent_by_rows_or_else_the_command_says_what_it_looks_like(cli: Cli) -> None:
+def test_a_sheet_is_sent_by_rows_and_the_command_names_its_columns(cli: Cli) -> None:
     topic, sheet = cli.topic(), b"id;name\r\n007;Ann\r\n"
-    assert produced(cli, topic, sheet, "--input", "csv", "--key-field", "id") == "1 record acknowledged\n"
+    said = produced(cli, topic, sheet, "--input", "csv", "--key-field", "id")
+    assert said == "1 record acknowledged; columns: 'id', 'name'\n"
     assert consumed(cli, topic, "--print", "key,value") == b'007\t{"id":"007","name":"Ann"}\n'
-    assert "looks like CSV" in produced(cli, topic, sheet)
-    assert "looks like" not in produced(cli, topic, sheet, "--input", "text")
+    ambiguous = b"city, state\tpeople\nReno, NV\t7\n"
+    assert "--delimiter" in cli.refusal("produce", topic, "--input", "csv", stdin=ambiguous)
+    assert "'city, state', 'people'" in produced(
+        cli, topic, ambiguous, "--input", "csv", "--delimiter", "\\t"
+    )
+    assert len(cli.json("consume", topic)) == 2
 
 
 def test_empty_input_sends_no_record_and_succeeds(cli: Cli) -> None:
@@ -222,7 +227,9 @@ def test_a_large_input_streams_through_whole_and_in_order(cli: Cli, tmp_path: Pa
             data = source.randbytes(1 << 18)
             file.write(data.replace(b"\x07", b"\n") + b"\n")
     size = path.stat().st_size
-    (summary,) = map(json.loads, cli.run("produce", topic, str(path), "-o", "json").stdout.splitlines())
+    (summary,) = map(
+        json.loads, cli.run("produce", topic, str(path), "--input", "bytes", "-o", "json").stdout.splitlines()
+    )
     assert summary["bytes"] + summary["acknowledged"] == size
     assert consumed(cli, topic) == path.read_bytes()
 
@@ -241,16 +248,14 @@ def test_a_file_goes_in_as_one_record_and_comes_out_byte_for_byte(cli: Cli, tmp_
     assert "is a directory" in cli.refusal("produce", topic, str(tmp_path), status=2)
 
 
-def test_files_from_windows_are_read_as_text_with_a_note_about_what_is_kept(cli: Cli) -> None:
+def test_files_from_windows_are_read_as_text(cli: Cli) -> None:
     topic = cli.topic()
     produced(cli, topic, "k:ü\r\n\r\nk:2\r\n".encode("utf-16"), "--key-separator", ":")
     produced(
         cli, topic, b"\xef\xbb\xbf" + b'[{"value": "json", "headers": {"h": null}}]\n', "--input", "json"
     )
-    said = produced(cli, topic, b"kept\r\n")
-    assert "1 record acknowledged\n" in said
-    assert "carriage return (CRLF), which was kept; --input text removes it" in said
-    assert produced(cli, topic, b"gone\r\n", "--input", "text") == "1 record acknowledged\n"
+    produced(cli, topic, b"kept\r\n", "--input", "bytes")
+    assert produced(cli, topic, b"gone\r\n") == "1 record acknowledged\n"
     found = [(record["key"], record["value"], record["headers"]) for record in cli.json("consume", topic)]
     assert found[:2] == [("k", "ü", {}), ("k", "2", {})]
     assert found[2:] == [(None, "json", {"h": ""}), (None, "kept\r", {}), (None, "gone", {})]
@@ -259,7 +264,7 @@ def test_files_from_windows_are_read_as_text_with_a_note_about_what_is_kept(cli:
 def test_a_compressed_file_is_refused_before_anything_is_sent(cli: Cli) -> None:
     topic = cli.topic()
     line = cli.refusal("produce", topic, stdin=gzip.compress(b"a\nb\n"))
-    assert line.startswith("millpond: the input is compressed (gzip); unpack it first")
+    assert "--input bytes" in line
     assert consumed(cli, topic) == b""
 
 
@@ -267,7 +272,7 @@ def test_a_parquet_file_is_rejected_unless_it_is_sent_as_one_record(cli: Cli) ->
     polars = pytest.importorskip("polars")
     polars.DataFrame({"id": range(20)}).write_parquet(file := io.BytesIO())
     topic = cli.topic()
-    assert "Parquet" in cli.refusal("produce", topic, stdin=file.getvalue())
+    assert "--input file" in cli.refusal("produce", topic, stdin=file.getvalue())
     assert consumed(cli, topic) == b""
     produced(cli, topic, file.getvalue(), "--input", "file")
     assert consumed(cli, topic) == file.getvalue() + b"\n"
@@ -304,7 +309,9 @@ def test_reading_stops_before_an_offset_or_a_time(cli: Cli) -> None:
 def test_yaml_has_the_same_objects_as_json(cli: Cli) -> None:
     topic = cli.topic()
     (summary,) = yaml.safe_load_all(
-        cli.run("produce", topic, "-o", "yaml", stdin="ü\n\xff\n".encode("latin-1")).stdout
+        cli.run(
+            "produce", topic, "--input", "bytes", "-o", "yaml", stdin="ü\n\xff\n".encode("latin-1")
+        ).stdout
     )
     assert summary["acknowledged"] == 2
     for words in (

@@ -2,108 +2,74 @@
 
 from __future__ import annotations
 
-import codecs
-import json
-import re
+from contextlib import suppress
 from typing import Final
 
-_SPACE: Final = re.compile(r"[ \t\r\n]*")
-_CUT_OFF_CHARACTERS: Final = 10
-"""How far before the end of the text an incomplete value may fail: about the length of a literal or an
-escape.
-"""
+from msgspec import DecodeError, Raw, json
 
-_LONG_CHARACTERS: Final = 1 << 16
+DOCUMENT_BYTES_MAX: Final = 2 << 30
+"""The limit for one array, which is read whole."""
+_LONG_BYTES: Final = 1 << 16
+
+_values_in: Final = json.Decoder(Raw).decode_lines
+_elements_of: Final = json.Decoder(list[Raw]).decode
 
 
-def is_cut_off(error: json.JSONDecodeError) -> bool:
-    """Whether the decoding error may only mean that the rest of the value has not been read yet."""
-    is_at_the_end = error.pos >= len(error.doc.rstrip()) - _CUT_OFF_CHARACTERS
-    return error.msg.startswith("Unterminated string") or is_at_the_end
+def is_one_value(text: bytes) -> bool:
+    """Whether the text is a whole JSON value."""
+    with suppress(DecodeError, RecursionError):
+        return len(_values_in(text)) == 1
+    return False
 
 
 class JsonValues:
-    """Splits pieces of text into values: the elements of an array, or values that follow each other."""
+    """Splits pieces of UTF-8 into the values that follow each other, and arrays into their elements. With
+    `keeps_lines`, several arrays that are on a line each stay whole. Both methods raise ValueError.
+    """
 
-    def __init__(self, value_bytes_max: int) -> None:
-        self.wrong: str | None = None
-        """Why the next value cannot be read."""
-        self._value_bytes_max = value_bytes_max
-        self._utf8 = codecs.getincrementaldecoder("utf-8")()
-        self._text = ""
-        self._lines = 1
-        """The number of the line in which `_text` begins."""
+    def __init__(self, *, keeps_lines: bool) -> None:
+        self._keeps_lines = keeps_lines
+        self._text = bytearray()
         self._retry_at = 0
         """The length of the text at which an incomplete value is tried again."""
-        self._is_in_array = False
-        self._needs_comma = False
+        self._count = 0
+        """How many values have been split off."""
 
     def feed(self, piece: bytes) -> list[bytes]:
-        """Return the values that end in this piece. Sets `wrong` at the first invalid one."""
-        try:
-            self._text += self._utf8.decode(piece)
-        except UnicodeDecodeError:
-            self.wrong = "is not UTF-8"
+        """Return the values that end in this piece."""
+        text = self._text
+        text += piece
+        if len(text) > DOCUMENT_BYTES_MAX:
+            raise ValueError(f"is in an array of over {DOCUMENT_BYTES_MAX:,} bytes; send it as JSON Lines")
+        if len(text) < self._retry_at:
             return []
-        return self._parse_values(is_end=False) if len(self._text) >= self._retry_at else []
+        # All lines may be whole values. Otherwise, those before the last unindented object or array may.
+        for end in (text.rfind(b"\n"), max(text.rfind(b"\n{"), text.rfind(b"\n["))):
+            try:
+                values = _values_in(text[: max(0, end)])
+            except (DecodeError, RecursionError) as error:
+                if "truncated" not in str(error):
+                    raise ValueError(f"is not JSON, or one after it is not: {error}") from None
+            else:
+                if self._count + len(values) > 1 or (values and text.lstrip()[:1] != b"["):
+                    del text[: max(0, end)]
+                    self._retry_at = 0
+                    return self._split(values)
+        # A long value is parsed again only once the text has doubled, and not for each piece.
+        self._retry_at = 2 * len(text) if len(text) > _LONG_BYTES else 0
+        return []
 
     def end(self) -> list[bytes]:
-        """Return the remaining values. Sets `wrong` if the last one is incomplete."""
-        values = self._parse_values(is_end=True)
-        if self.wrong is None and self._is_in_array:
-            self.wrong = "is missing: the input ends before the array does"
-        return values
+        """Return the remaining values."""
+        try:
+            return self._split(_values_in(self._text))
+        except (DecodeError, RecursionError) as error:
+            raise ValueError(f"is not JSON, or one after it is not: {error}") from None
 
-    def _parse_values(self, *, is_end: bool) -> list[bytes]:
+    def _split(self, values: list[Raw]) -> list[bytes]:
+        self._count += len(values)
         found: list[bytes] = []
-        text = self._text
-        at = 0
-        while self.wrong is None:
-            at = _end_of_space(text, at)
-            if at == len(text):
-                break
-            if self._consume_punctuation(text[at]):
-                at += 1
-                continue
-            try:
-                _, end = json.JSONDecoder().raw_decode(text, at)
-            except json.JSONDecodeError as error:
-                if is_end or not is_cut_off(error):
-                    line = self._lines + text.count("\n", 0, error.pos)
-                    self.wrong = f"is not JSON: {error.msg} in line {line:,}"
-                elif len(text) - at > self._value_bytes_max:
-                    self.wrong = f"is longer than {self._value_bytes_max:,} bytes"
-                break
-            except (ValueError, RecursionError):  # an integer with thousands of digits, or too deep nesting
-                self.wrong = "is not JSON that can be read"
-                break
-            found.append(text[at:end].encode())
-            at = end
-            self._needs_comma = self._is_in_array
-        self._lines += text.count("\n", 0, at)
-        self._text = text[at:]
-        # Parse a long incomplete value again only once the text has doubled, and not for each piece.
-        self._retry_at = 2 * len(self._text) if len(self._text) > _LONG_CHARACTERS else 0
+        for value in map(bytes, values):
+            is_line = self._keeps_lines and self._count > 1 and b"\n" not in value
+            found += map(bytes, _elements_of(value)) if value.startswith(b"[") and not is_line else [value]
         return found
-
-    def _consume_punctuation(self, character: str) -> bool:
-        """Whether the character belongs to the array around the values. Updates the state of that array."""
-        if not self._is_in_array:
-            self._is_in_array = character == "["
-            return self._is_in_array
-        if character == "]":
-            self._is_in_array = self._needs_comma = False
-            return True
-        if not self._needs_comma:
-            return False
-        self._needs_comma = False
-        if character == ",":
-            return True
-        self.wrong = "has no comma before it"
-        return True
-
-
-def _end_of_space(text: str, at: int) -> int:
-    match = _SPACE.match(text, at)
-    assert match is not None, "it may be empty"
-    return match.end()

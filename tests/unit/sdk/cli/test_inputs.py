@@ -32,55 +32,9 @@ def test_a_file_with_a_byte_order_mark_is_read_as_text(encoding: str, size: int 
     assert found(data, "bytes", size) == data.removesuffix(b"\n").split(b"\n")
 
 
-@pytest.mark.parametrize("size", [1, None])
-def test_without_a_mark_lines_keep_their_bytes_and_text_ends_at_any_line_end(
-    size: int | None,
-) -> None:
-    data = b"a\r\nb\rc\n\nd"
-    assert found(data, "lines", size) == [b"a\r", b"b\rc", b"", b"d"]
-    assert found(data, "text", size) == [b"a", b"b", b"c", b"", b"d"]
-
-
-@pytest.mark.parametrize("data", [b"a\r\nb\r\n", b"a\rb\rc"])
-def test_carriage_returns_that_were_kept_are_reported(data: bytes) -> None:
-    assert "--input text" in str(read(data).notice)
-    assert read(data, "text").notice is None
-    assert read(data, "bytes").notice is None
-    assert read(b"a\nb\r\n").notice is None
-
-
 def test_the_whole_input_can_be_one_record() -> None:
     assert found(b"\xff\xfea\n\0", "file", 2) == [b"\xff\xfea\n\0"]
     assert found(b"", "file") == [b""]
-
-
-@pytest.mark.parametrize("form", ["lines", "text", "json"])
-@pytest.mark.parametrize(
-    ("data", "wrong"),
-    [
-        (gzip.compress(b"a\n", mtime=0), "compressed .gzip.; unpack it first"),
-        (b"PK\x03\x04\x14\0\n", "Office document"),
-        (b"BZh91AY&SY", "bunzip2"),
-    ],
-)
-def test_a_compressed_file_is_refused_unless_bytes_are_asked_for(data: bytes, wrong: str, form: str) -> None:
-    records = read(data, form, 1)
-    assert records.found == []
-    assert records.place(1) == "the input"
-    assert wrong.replace(".gzip.", "(gzip)") in str(records.wrong)
-    assert b"\n".join(found(data, "bytes")) == data.removesuffix(b"\n")
-
-
-def test_utf_16_without_a_mark_is_refused_as_lines_and_read_as_text() -> None:
-    data = "one\ntwo\n".encode("utf-16-le")
-    assert "UTF-16-LE without a byte order mark; --input text" in str(read(data).wrong)
-    assert found(data, "text") == [b"one", b"two"]
-
-
-def test_text_in_another_encoding_is_refused_at_its_line() -> None:
-    records = read("a\nb\nMünchen\n".encode("cp1252"), "text")
-    assert records.found == [b"a", b"b"]
-    assert str(records.wrong).startswith("is not valid UTF-8; convert the input first")
 
 
 RECORDS = [{"value": "a"}, {"value": 'ü],"\n', "key": "k"}, {"value": None, "headers": {"h": "1"}}]
@@ -108,25 +62,6 @@ def test_json_is_an_object_a_line_an_array_or_objects_over_several_lines(
     columns, refused = columns_of(texts, Format(json=True), 1)
     assert refused is None
     assert list(columns.values) == [b"a", 'ü],"\n'.encode(), None]
-
-
-@pytest.mark.parametrize(
-    ("text", "records", "wrong"),
-    [
-        ('[{"value": "a"}, {"value": "b" "c"}]', 1, "is not JSON: Expecting ',' delimiter in line 1"),
-        ('[{"value": "a"}\n{"value": "b"}]', 1, "has no comma before it"),
-        ('[{"value": "a"},\n{"value": ', 1, "is not JSON: Expecting value in line 2"),
-        ('[{"value": "a"}', 1, "is missing: the input ends before the array does"),
-    ],
-)
-def test_an_array_that_is_damaged_is_refused_behind_what_could_be_read(
-    text: str, records: int, wrong: str
-) -> None:
-    for size in (1, None):
-        result = read(text.encode(), "json", size)
-        assert len(result.found) == records
-        assert result.wrong == wrong
-        assert result.place(records + 1) == f"record {records + 1}"
 
 
 def test_blank_lines_between_records_are_skipped_and_lines_keep_their_numbers() -> None:
@@ -169,42 +104,6 @@ def test_rows_of_a_spreadsheet_become_objects_of_texts(data, size):
     assert list(map(json.loads, found(data, "csv", size))) == ROWS
 
 
-def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
-    records = read(("Export\nid;price\n" + '1;"1,5\n2"\n' * 500).encode(), "csv", 13)
-    assert records.found == [b'{"id":"1","price":"1,5\\n2"}'] * 500
-    assert "'Export' on, was not sent" in records.notice
-
-
-@pytest.mark.parametrize(
-    ("text", "reason"),
-    [
-        ("a,b\n1,2\n1,2,3\n", "3 cells in line 3"),
-        ('a,b\n1,2\n3,"open\n', "quote is not closed in the row that begins in line 3"),
-        ("a,a\n1,2\n", "has 'a' 2 times"),
-        ("1,Ann\n2,Bob\n", "begins with '1'; put a row of names above it"),
-        ("price\n1,5\n2,5\n3,5\n4,5\n", "2 cells in line 2"),
-        ("id,name\n1,a,b,c,d\n2,e,f,g,h\n", "5 cells in line 2"),
-    ],
-)
-def test_a_row_that_does_not_fit_ends_the_input(text, reason):
-    assert reason in read(text.encode(), "csv").wrong
-
-
-@pytest.mark.parametrize(
-    ("text", "firsts", "notice"),
-    [
-        ("id,name\n1,a\n\ufeffid,name\n2,b\n", ["1", "2"], "line 3 repeats the header"),
-        ("id,name,price\n1,a,5\n2,b", ["1", "2"], "line 3 is the first with fewer cells"),
-        ("Ann,19.99\nBob,5\n", ["Bob"], "'Ann, 19.99' was taken for the header"),
-        ("id,name,,,\n1,a,x,y,z\n2,b,x,y,z\n", ["1", "2"], ""),
-    ],
-)
-def test_no_row_is_left_out_or_filled_in_silently(text, firsts, notice):
-    records = read(text.encode(), "csv")
-    assert [next(iter(json.loads(each).values())) for each in records.found] == firsts
-    assert notice in (records.notice or "")
-
-
 def test_elements_of_an_array_are_values_with_their_numbers_as_written():
     texts = found(
         b'[\n  {\n    "id": 1.10,\n    "name": "a  b"\n  },\n  {"id": null}, {"no": 1}]', "json-values"
@@ -215,23 +114,6 @@ def test_elements_of_an_array_are_values_with_their_numbers_as_written():
         [b"1.10", None],
     )
     assert refused == (3, "has no field 'id'; it has 'no'")
-
-
-@pytest.mark.parametrize(
-    ("text", "form"),
-    [
-        ('[{"id": 1}]', "json-values"),
-        ('{\n  "id": 1\n}\n', "json-values"),
-        (f"Orders\n{BODY}", "csv"),
-        ('{"id": 1, "a": 2}\n{"id": 2, "a": 3}\n', None),
-        ("[INFO] up, at last\n[INFO] down, again\n", None),
-        ("BZh is text\n", None),
-    ],
-)
-def test_an_input_that_is_read_as_lines_says_what_it_looks_like(text, form):
-    records = Input("lines", is_chosen=False)
-    assert records.feed(text.encode()) + records.feed(b"")
-    assert (records.notice and records.notice.partition("--input ")[2].split()[0]) == form
 
 
 @pytest.mark.parametrize("size", [None, 1])
@@ -251,15 +133,114 @@ def test_a_space_after_each_comma_of_csv_belongs_to_no_cell(title):
     ]
 
 
-def test_spaces_that_the_header_lacks_are_kept_and_mentioned():
-    records = read(b"item,who\npen, c1\n", "csv")
-    assert json.loads(records.found[0])["who"] == " c1"
-    assert "spaces" in records.notice
-
-
 def test_a_file_beyond_its_limit_is_not_read_to_its_end() -> None:
     assert read_text(io.BytesIO(b"x" * 10), 10) == "x" * 10
     file = io.BytesIO(b"x" * 100)
     with pytest.raises(click.UsageError, match="more than 10 bytes"):
         read_text(file, 10)
     assert file.tell() == 11
+
+
+@pytest.mark.parametrize("size", [1, None])
+def test_text_ends_at_any_line_end_and_bytes_only_at_a_line_feed(size):
+    data = b"a\r\nb\rc\n\nd"
+    assert found(data, "lines", size) == found(data, "text", size) == [b"a", b"b", b"c", b"", b"d"]
+    assert found(data, "bytes", size) == [b"a\r", b"b\rc", b"", b"d"]
+
+
+@pytest.mark.parametrize("form", ["lines", "text", "json", "csv"])
+@pytest.mark.parametrize("data", [gzip.compress(b"a\n", mtime=0), "a\nb\nMünchen\n".encode("cp1252")])
+def test_what_is_not_utf_8_is_rejected_unless_bytes_are_asked_for(data, form):
+    records = read(data, form)
+    assert records.found == []
+    assert "--input bytes" in records.wrong
+    assert b"\n".join(found(data, "bytes")) == data.removesuffix(b"\n")
+
+
+def test_an_invalid_byte_in_a_later_piece_is_reported_with_its_line():
+    records = read("abc\nd\nMünchen\n".encode("cp1252"), "lines", 4)
+    assert records.found == [b"abc"]
+    assert "line 3 " in records.wrong
+
+
+def test_utf_16_without_a_mark_is_rejected_as_lines_and_read_as_text():
+    data = "one\ntwo\n".encode("utf-16-le")
+    assert "--input text" in read(data).wrong
+    assert found(data, "text") == [b"one", b"two"]
+
+
+@pytest.mark.parametrize("size", [1, None])
+@pytest.mark.parametrize(
+    "text", ['[{"value": "a"}, {"value": "b" "c"}]', '[{"value": "a"}\n{"value": "b"}]', '[{"value": "a"}']
+)
+def test_nothing_of_a_damaged_array_is_sent(text, size):
+    records = read(text.encode(), "json", size)
+    assert (records.found, records.place(1)) == ([], "record 1")
+    assert records.wrong is not None
+
+
+def test_indented_objects_are_sent_before_their_input_ends():
+    records = Input("json-values")
+    assert records.feed(b'{\n  "id": 1\n}\n') == [b'{\n  "id": 1\n}']
+    assert records.feed(b'{\n  "id": 2\n}\n{\n  "id"') == [b'{\n  "id": 2\n}']
+    assert records.feed(b": 3\n}") + records.feed(b"") == [b'{\n  "id": 3\n}']
+
+
+def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
+    records = read(("Export\nid;price\n" + '1;"1,5\n2"\n' * 500).encode(), "csv", 13)
+    assert records.found == [b'{"id":"1","price":"1,5\\n2"}'] * 500
+    assert records.csv.summary == "columns: 'id', 'price'; skipped 1 title or header row"
+
+
+@pytest.mark.parametrize(
+    ("text", "rows"),
+    [
+        (",Sales 2026,,\nid,name,n,day\na,Ann,3,Mon\n", [{"id": "a", "name": "Ann", "n": "3", "day": "Mon"}]),
+        (",,\n,Sales 2026,\n,,\n,id,name\n,a,Ann\n", [{"id": "a", "name": "Ann"}]),
+        ("Account:,Main,\n,,\nday,text,n\nMon,tea,3\n", [{"day": "Mon", "text": "tea", "n": "3"}]),
+        (",name\n0,Ann\n", [{"column 1": "0", "name": "Ann"}]),
+        ("Sales\ncountry,2025\nPeru,7\n", [{"country": "Peru", "2025": "7"}]),
+        (
+            "Sales, May\nitem;price\ntea;1,50\njam;2,80\n",
+            [{"item": "tea", "price": "1,50"}, {"item": "jam", "price": "2,80"}],
+        ),
+        ("id,tags\na,x|y\n", [{"id": "a", "tags": "x|y"}]),
+        ("id,name\n1,a\n\ufeffid,name\n2", [{"id": "1", "name": "a"}, {"id": "2", "name": ""}]),
+        ("item,who\npen, c1\n", [{"item": "pen", "who": " c1"}]),
+        ("mail\na;b\nc\n", [{"mail": "a;b"}, {"mail": "c"}]),
+        ("\n,,\n", []),
+    ],
+)
+def test_the_header_is_the_first_row_that_fills_every_column_in_use(text, rows):
+    assert list(map(json.loads, found(text.encode(), "csv"))) == rows
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("City, State\tPeople\nReno, NV\t274915\n", "--delimiter"),
+        ("a,b\nx,y\nx,y,z\n", "line 3 has more cells than line 2"),
+        ("id,name,\na,Ann,x\n", "line 2 has more cells than line 1"),
+        ("id,,name\na,x,\n", "a name for each column"),
+        ("a,a\n1,2\n", "'a' 2 times"),
+        ("1,Ann\n2,Bob\n", "begins with '1'"),
+        ("price\n1,5\n2,5\n", "begins with '1'"),
+    ],
+)
+def test_nothing_of_an_ambiguous_sheet_is_sent(text, cause):
+    records = read(text.encode(), "csv")
+    assert records.found == []
+    assert cause in records.wrong
+
+
+def test_a_delimiter_decides_an_ambiguous_sheet():
+    records = Input("csv", ";")
+    rows = records.feed(b"item;price, net\ntea;1,50\n") + records.feed(b"")
+    assert list(map(json.loads, rows)) == [{"item": "tea", "price, net": "1,50"}]
+
+
+@pytest.mark.parametrize("row", ["1,2,3", '3,"open'])
+def test_a_later_row_that_does_not_fit_ends_the_input(row):
+    records = read(("a,b\n" + "1,2\n" * 200 + f"{row}\n").encode(), "csv")
+    assert len(records.found) == 200
+    assert "line 202" in records.wrong

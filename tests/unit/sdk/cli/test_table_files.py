@@ -1,10 +1,4 @@
-"""`millpond produce` rejects Parquet, Avro and Arrow files, and suggests a command that converts them."""
-
-import json
-import re
-import shlex
-import subprocess
-import sys
+"""`millpond produce` rejects Parquet, Avro and Arrow files as text."""
 
 import fastavro
 import pytest
@@ -33,14 +27,12 @@ def write_stream(path):
         writer.write(TABLE)
 
 
-FORMATS = {
+WRITERS = {
     "parquet": lambda path: parquet.write_table(TABLE, path),
     "avro": write_avro,
     "feather": lambda path: feather.write_feather(TABLE, path),
     "feather-1": lambda path: feather.write_feather(TABLE, path, version=1),
     "stream": write_stream,
-}
-WRITERS = FORMATS | {
     "empty-parquet": lambda path: parquet.ParquetWriter(path, TABLE.schema).close(),
     "polars-parquet": FRAME.write_parquet,
     "polars-avro": FRAME.write_avro,
@@ -54,26 +46,8 @@ def test_a_table_file_is_rejected_unless_raw_bytes_are_requested(writer, tmp_pat
     WRITERS[writer](tmp_path / "rows")
     data = (tmp_path / "rows").read_bytes()
     for form in "lines", "text", "csv", "json", "json-values":
-        for size in 1, None:
-            records = read(data, form, size)
-            assert records.found == []
-            assert "--input json-values" in records.wrong
+        records = read(data, form)
+        assert records.found == []
+        assert "--input file" in records.wrong
     assert found(data, "file") == [data]
     assert b"\n".join(found(data, "bytes")) == data.removesuffix(b"\n")
-
-
-@pytest.mark.parametrize("writer", FORMATS)
-def test_the_suggested_command_prints_the_rows(writer, tmp_path):
-    FORMATS[writer](tmp_path / "FILE")
-    command = re.search(r"python (.*) \| millpond", read((tmp_path / "FILE").read_bytes()).wrong)[1]
-    printed = subprocess.check_output([sys.executable, *shlex.split(command)], cwd=tmp_path, timeout=60)
-    assert list(map(json.loads, found(printed, "json-values"))) == ROWS
-
-
-@pytest.mark.parametrize("size", [1, None])
-@pytest.mark.parametrize(
-    "line", [b"PAR1", b"PAR1,PAR2", b"Obj", b"Object 1", b"ARROW1", b"FEA1", b"\xff" * 4, b"\xff" * 20]
-)
-def test_a_line_that_only_begins_like_a_table_file_is_sent(line, size):
-    assert found(line, size=size) == [line]
-    assert found(line + b"\nnext\n", size=size) == [line, b"next"]

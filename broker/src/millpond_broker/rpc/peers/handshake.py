@@ -20,13 +20,14 @@ from __future__ import annotations
 
 import enum
 import hmac
+import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
 from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.names import BROKER_ID_MAX
-from millpond.wire.text_files import mark_of, text_of
+from millpond.wire.text_files import text_of
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.secret import SECRET_BYTES_MIN
 from millpond_broker.v1 import peer_pb2 as pb
@@ -113,6 +114,10 @@ class AuthenticatedPeer:
     """The port on which the server accepts direct connections (`direct_port.py`); 0 if it accepts none."""
 
 
+def _has_mark(secret: bytes) -> bool:
+    return json.detect_encoding(secret) in ("utf-8-sig", "utf-16", "utf-32")
+
+
 class _Side:
     """What opener and server have in common: the secret, and the two frames that their MACs cover.
 
@@ -122,7 +127,7 @@ class _Side:
 
     def __init__(self, secret: bytes, identity: PeerIdentity) -> None:
         self._peer_level_min = identity.peer_level_min
-        text = text_of(secret, "ignore").removesuffix("\n").encode() if mark_of(secret) else b""
+        text = text_of(secret, "ignore").removesuffix("\n").encode() if _has_mark(secret) else b""
         self._secrets = (secret, text) if len(text) >= SECRET_BYTES_MIN else (secret,)
         self._secret = secret
         self._hello: pb.PeerHello | None = None

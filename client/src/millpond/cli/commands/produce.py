@@ -87,8 +87,11 @@ SETTLE_SECONDS: Final = 5.0
     "--input",
     "form",
     type=click.Choice(FORMS),
-    help="Input format; see above.  [default: lines]",
+    default="lines",
+    show_default=True,
+    help="Input format; see above.",
 )
+@click.option("--delimiter", metavar="C", help="Separator between the cells of csv input; \\t means tab.")
 @common_with(
     "How many seconds to wait for the cluster, and for a record to be acknowledged."
     f"  [default: {TIMEOUT_SECONDS:g} to connect, {DELIVERY_SECONDS:g} for a record]"
@@ -108,26 +111,27 @@ def command(
     times: Times | None,
     acks: str,
     compression: str,
-    form: str | None,
+    form: str,
+    delimiter: str | None,
 ) -> None:
     """Send lines from FILE or standard input to TOPIC.
 
     --input determines what becomes a record:
-      lines        each line, without its newline. A file that begins with a byte order mark is read as text.
-      text         each line of text, in UTF-8, UTF-16 or UTF-32 and with any line endings; sent as UTF-8
-      bytes        each line as raw bytes, however the file begins
+      lines        each line of text, with any line endings; sent as UTF-8
+      text         as lines, but UTF-16 and UTF-32 need no byte order mark
+      bytes        each line as raw bytes, up to its line feed
       json         each JSON object, one per line or in an array, as described below
       json-values  each element of a JSON array, or each line of JSON, as the value
-      csv          each row below the header, as a JSON object of strings. The delimiter is detected.
+      csv          each row below the header, as a JSON object of strings
       file         the whole input
 
     With json, each object contains "value" and optionally "key", "headers" and "timestamp", as printed by
     `consume -o json`. Keys and values are strings, {"base64": "…"} for other bytes, or null. Headers are an
     object or [name, value] pairs. "topic", "partition", "offset" and "decoded" are ignored.
 
-    With csv, the delimiter can be a comma, semicolon, tab or pipe. Cells remain strings, so they do not match
-    Avro numeric types. Title rows and repeated headers are skipped, short rows are padded, and long rows
-    cause an error.
+    With csv, the header is the first row that fills every column. A comma, semicolon, tab or pipe needs no
+    --delimiter. Cells remain strings, so they do not match Avro numeric types. Title rows and repeated
+    headers are skipped, short rows are padded, and long rows cause an error.
 
     If the topic validates values against an Avro or Protobuf schema, JSON values are encoded with that
     schema.
@@ -149,8 +153,12 @@ def command(
       millpond produce images --input file --key cat.png cat.png
       millpond consume orders -o json | millpond produce copy --input json
     """
-    lines = _format_of(form or "lines", key, key_separator, key_field, headers)
-    records = Input(form or "lines", is_chosen=form is not None or key_separator is not None)
+    lines = _format_of(form, key, key_separator, key_field, headers)
+    if delimiter is not None:
+        delimiter = delimiter.replace("\\t", "\t")
+        if form != "csv" or len(delimiter) != 1 or delimiter in '" \r\n':
+            raise click.UsageError("--delimiter needs --input csv, and one character, but no quote or space")
+    records = Input(form, delimiter)
     if times is not None and (partition is not None or acks != "all"):
         raise click.UsageError("--partition and --acks cannot be used for scheduled records")
     where = {"partition": partition, "priority": priority, "ttl": ttl}
@@ -194,9 +202,7 @@ def _produce(
                         await sender.settle(SETTLE_SECONDS)
                         raise
 
-        _send_and_report(common, topic, work, tally)
-    if records.notice is not None:
-        say(f"millpond: {records.notice}")
+        _send_and_report(common, topic, work, tally, records)
 
 
 def _format_of(
@@ -231,7 +237,11 @@ def _print_scheduled(common: CommonOptions, scheduled: Scheduled) -> None:
 
 
 def _send_and_report(
-    common: CommonOptions, topic: str, work: Callable[[Client], Awaitable[None]], tally: SendCounts
+    common: CommonOptions,
+    topic: str,
+    work: Callable[[Client], Awaitable[None]],
+    tally: SendCounts,
+    records: Input,
 ) -> None:
     """Send the records, and always report how many were sent."""
     # ScheduledSender prints each record itself.
@@ -251,7 +261,9 @@ def _send_and_report(
         raise
     if as_objects:
         common.print_object(tally.as_dict(topic))
-    else:
+    if records.csv is not None:
+        say(f"{tally.told()}; {records.csv.summary}")
+    elif not as_objects:
         say(tally.told())
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from typing import TYPE_CHECKING, BinaryIO, Final
 
@@ -11,7 +12,7 @@ from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.wire.text_files import BYTE_ORDER_MARKS, NotText, guess_encoding, mark_of, text_of
+from millpond.wire.text_files import NotText, text_of
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -145,8 +146,7 @@ def _read_new_password(name: str) -> str:
 def _first_line(file: BinaryIO) -> str:
     """Return the first line of the input, if possible without waiting for the end of a pipe."""
     line = file.readline(LINE_BYTES_MAX)
-    encoding = BYTE_ORDER_MARKS.get(mark_of(line)) or guess_encoding(line)
-    if encoding != "utf-8":  # in UTF-16 or UTF-32, the byte of a line feed may be a part of another character
+    if not json.detect_encoding(line).startswith("utf-8"):  # the byte of a line feed is part of a character
         line += file.read(LINE_BYTES_MAX)
     try:
         return text_of(line).partition("\n")[0]

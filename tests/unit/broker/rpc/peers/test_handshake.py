@@ -368,8 +368,8 @@ def test_an_altered_proof_with_the_text_is_refused(tmp_path, at: int) -> None:
 def test_a_secret_with_a_byte_order_mark_still_counts_as_its_bytes(tmp_path, monkeypatch) -> None:
     """Brokers of earlier versions know only those."""
     marked = saved(tmp_path, "utf-16-le")
-    for marks in [b"", b"mark"], [b"mark", b""]:  # the opener is made first
-        monkeypatch.setattr("millpond_broker.rpc.peers.handshake.mark_of", lambda _, it=marks: it.pop(0))
+    for marks in [False, True], [True, False]:  # the opener is made first
+        monkeypatch.setattr("millpond_broker.rpc.peers.handshake._has_mark", lambda _, it=marks: it.pop(0))
 
         def without_text(frame: pb.PeerFrame) -> pb.PeerFrame:
             frame.proof.ClearField("text_macs")
