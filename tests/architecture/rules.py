@@ -242,7 +242,7 @@ IMPURE_MODULES: Final = frozenset(
     " multiprocessing os pathlib queue random sched secrets select selectors shutil signal socket"
     " socketserver ssl subprocess tempfile threading time urllib uuid".split()
 )
-IN_MEMORY: Final = frozenset(("io.BytesIO", "urllib.parse.urljoin"))
+IN_MEMORY: Final = frozenset(("urllib.parse.urlsplit", "io.BytesIO", "urllib.parse.urljoin"))
 """What these modules have that does no input or output."""
 IMPURE_NAMES: Final = frozenset(
     "datetime.datetime.now datetime.datetime.today datetime.datetime.utcnow datetime.date.today"
@@ -309,7 +309,8 @@ FENCES: Final = (
     Fence("gevent", ("millpond._runtime.green", "millpond.celery._green_limits")),
     Fence("greenlet", ("millpond._runtime.green",)),
     Fence("click", ("millpond.cli", "millpond._celery_command")),
-    Fence("yaml", ("millpond.cli.definitions",)),
+    Fence("yaml", ("millpond.cli.definitions", "millpond.cli.yaml_text")),
+    Fence("watchfiles", ("millpond.cli.reloading",)),
     Fence("rich", ("millpond.cli",)),
     Fence("nanoarrow", ("millpond._core.consumer.arrow",)),
     Fence("pydantic", ("millpond._serde.typed_json",)),
@@ -322,6 +323,8 @@ FENCES: Final = (
             "millpond._serde.type_tags",
             "millpond._serde.typed_json",
             "millpond._jobs",
+            "millpond.cli.csv_rows",
+            "millpond.cli.json_values",
             "millpond.tasks",
             "millpond.django",
             "millpond_broker.jobs",

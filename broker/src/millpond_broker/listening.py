@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from typing import Final
 
 from millpond._streams.listening import is_wildcard
+from millpond.wire.addresses import join_address, split_address
 from millpond.wire.errors import InvalidConfig
 
 _ABSENT: Final = frozenset((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
@@ -30,7 +31,7 @@ def bind(listen: str, key: str, add_port: Callable[[str], int]) -> int:
     `add_port` is the server's `add_insecure_port`. Raises InvalidConfig for the setting `key` if an address
     is not available.
     """
-    host, port = _split_host_and_port(listen)
+    host, port = split_address(listen)
     if is_wildcard(host):
         # For either wildcard, gRPC binds IPv4 and IPv6 with one socket, but accepts that one of them fails.
         addresses = [host]
@@ -39,7 +40,7 @@ def bind(listen: str, key: str, add_port: Callable[[str], int]) -> int:
     else:
         addresses, port = free_addresses(listen, key)
     for address in addresses:
-        target = _host_and_port(address, port)
+        target = join_address(address, port)
         try:
             port = add_port(target)
         except RuntimeError as error:  # another process has taken the address since it was checked
@@ -53,7 +54,7 @@ def free_addresses(listen: str, key: str) -> tuple[list[str], int]:
     Port 0 is returned unchanged if there is only one address: the system then picks a port when the listener
     is bound. Raises InvalidConfig for the setting `key`, with the address that is not available.
     """
-    host, port = _split_host_and_port(listen)
+    host, port = split_address(listen)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
@@ -93,7 +94,7 @@ def _try_bind_all(addresses: Sequence[str], port: int) -> tuple[list[str], int]:
                 port = held.enter_context(_bind_socket(address, port)).getsockname()[1]
                 present.append(address)
             except OSError as error:
-                told = OSError(error.errno, error.strerror, _host_and_port(address, port))
+                told = OSError(error.errno, error.strerror, join_address(address, port))
                 if error.errno not in _ABSENT:
                     raise told from None
                 absent = told
@@ -117,12 +118,3 @@ def _bind_socket(address: str, port: int) -> socket.socket:
         probe.close()
         raise
     return probe
-
-
-def _split_host_and_port(listen: str) -> tuple[str, int]:
-    host, _, port = listen.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
-def _host_and_port(address: str, port: int) -> str:
-    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

@@ -16,12 +16,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from millpond._platform.files import replace_file
 from millpond.wire.credentials import SECRET_BYTES, hash_of, is_principal_name, make_token, token_id_of
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.text_files import text_of
@@ -145,7 +145,8 @@ async def _ensure_token(name: str, token_id: str, path: Path, metadata: Metadata
                 return
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
         await _propose_with_retries(metadata, SetToken(token_id, name, hash_of(token), clock.now_ms()))
-        await asyncio.to_thread(_write_token, path, token)  # last, so the token works once the file appears
+        # Last, so that the token works once the file appears.
+        await asyncio.to_thread(replace_file, path, f"{token}\n".encode(), 0o600)
     except (OSError, MillpondError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         event(_log, logging.ERROR, "admin_token_not_written", path=str(path), reason=reason)
@@ -170,12 +171,3 @@ def _read_token(path: Path) -> str | None:
         return text_of(path.read_bytes(), "replace").strip()
     except FileNotFoundError:
         return None
-
-
-def _write_token(path: Path, token: str) -> None:
-    beside = path.with_name(f"{FILE}.new")
-    beside.unlink(missing_ok=True)
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "w", encoding="ascii") as file:
-        file.write(f"{token}\n")
-    beside.replace(path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
+from millpond.wire.addresses import join_address, split_address
 from millpond.wire.errors import InvalidConfig
 
 HOST_CHARACTERS_MAX: Final = 253  # of a domain name
@@ -18,28 +19,20 @@ class Address(NamedTuple):
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_address(*self)
 
     @classmethod
     def parse(cls, text: str) -> Address:
         """Parse host:port. Raises ValueError, whose text is meant to follow the quoted address: "is not
         host:port".
         """
-        host, colon, port = text.rpartition(":")
-        if not colon or not host:
-            raise ValueError("is not host:port")
-        if host.startswith("[") and host.endswith("]"):
-            host = host[1:-1]
+        host, port = split_address(text)
+        if ":" in host:
             if not (host.isprintable() and _is_ipv6(host)):  # an IPv6 zone may contain any character
                 raise ValueError("has brackets that do not contain an IPv6 address")
-        elif ":" in host:
-            raise ValueError("has an IPv6 address without brackets")
         elif len(host) > HOST_CHARACTERS_MAX or not _is_valid_host_name(host):
             raise ValueError("has a host name that is not valid")
-        # isdecimal() alone accepts the digits of every script.
-        if not (port.isascii() and port.isdecimal() and len(port) <= 5 and int(port) <= 65535):
-            raise ValueError("has a port that is not a number from 0 to 65535")
-        return cls(host, int(port))
+        return cls(host, port)
 
     @property
     def is_wildcard(self) -> bool:

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 import h11
 
 from millpond._streams.listening import is_wildcard, listening_socket
+from millpond.wire.addresses import join_address, split_address
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.listening import free_addresses
 from millpond_broker.observe.logs import event
@@ -124,18 +125,18 @@ class HttpServer:
     async def start(self) -> str:
         """Start to listen, and return host:port with the bound port. Raises InvalidConfig."""
         assert self._server is None, "`start` is called once"
-        host = self._listen.rpartition(":")[0]
+        host, _ = split_address(self._listen)
         addresses, port = free_addresses(self._listen, "http.listen")
         start_server = partial(asyncio.start_server, self._serve, limit=self._limits.head_bytes_max)
         try:
-            if is_wildcard(host.strip("[]")):
+            if is_wildcard(host):
                 self._server = await start_server(sock=listening_socket(host, port, BACKLOG))
             else:
                 self._server = await start_server(addresses, port)
         except OSError as error:
             reason = f"cannot listen on {self._listen}: {error.strerror or error}"
             raise InvalidConfig(key="http.listen", reason=reason) from None
-        return f"{host}:{self._server.sockets[0].getsockname()[1]}"
+        return join_address(host, self._server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
         """Close the port and all connections, and wait until they have ended."""

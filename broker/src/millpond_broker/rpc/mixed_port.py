@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from typing import Final
 
 from millpond._streams.listening import listening_socket
+from millpond.wire.addresses import split_address
 from millpond_broker.observe.logs import event
 from millpond_broker.platforms import local_address, socket_path
 
@@ -175,5 +176,4 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 def listener(target: str) -> socket.socket:
     """Return a socket that listens on an IP address and port. Raises OSError."""
-    host, _, port = target.rpartition(":")
-    return listening_socket(host, int(port), BACKLOG)
+    return listening_socket(*split_address(target), BACKLOG)

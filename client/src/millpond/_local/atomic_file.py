@@ -6,15 +6,11 @@ Used throughout `_local/`.
 from __future__ import annotations
 
 import errno
-import os
 from pathlib import Path
-from typing import Final
 
 from millpond._platform import system
+from millpond._platform.files import replace_file
 from millpond.wire.errors import NotADataDirectory
-
-BESIDE: Final = ".new"
-"""The suffix of the temporary file that has the new contents until it replaces the real file."""
 
 
 def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
@@ -27,14 +23,7 @@ def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
         # The process that wrote the file may have been killed before it synced the directory.
         sync_directory(path.parent)
         return
-    beside = path.with_name(path.name + BESIDE)
-    beside.unlink(missing_ok=True)  # left by a killed process, maybe with another mode
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(descriptor, "w", encoding="utf-8", newline="") as file:
-        file.write(text)
-        file.flush()
-        system.sync_file(descriptor)
-    beside.replace(path)
+    replace_file(path, text.encode(), mode)
     sync_directory(path.parent)
 
 

@@ -10,6 +10,7 @@ from collections import deque
 from typing import Final
 
 from millpond._platform import system
+from millpond.wire.addresses import split_address
 from millpond.wire.errors import ClusterUnavailable
 
 LOOPBACK: Final = "127.0.0.1"
@@ -63,12 +64,11 @@ def free_ports(count: int) -> list[int]:
 
 def is_taken(address: str) -> bool:
     """Whether a process already listens on host:port. Raises OSError for a port that cannot be used."""
-    host, _, port = address.rpartition(":")
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as candidate:
         # As servers do, ignore remaining connections of an earlier server.
         candidate.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            candidate.bind((host, int(port)))
+            candidate.bind(split_address(address))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise

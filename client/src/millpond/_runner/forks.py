@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from millpond._platform import system
 from millpond._runtime import process
+from millpond.wire.addresses import split_address
 
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
@@ -66,9 +67,8 @@ def is_forked() -> bool:
 
 @lru_cache(maxsize=1000)
 def _resolve_address(address: str) -> frozenset[tuple[str, int]]:
-    host, _, port = address.rpartition(":")
     try:
-        found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+        found = socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
     except OSError:
         return frozenset()
     return frozenset((str(peer[0]), int(peer[1])) for *_, peer in found)

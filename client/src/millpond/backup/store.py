@@ -20,6 +20,7 @@ from typing import Final, Protocol, runtime_checkable
 from urllib.parse import unquote
 
 from millpond._platform import system
+from millpond._platform.files import BESIDE, replace_file
 from millpond.backup.bucket import AWAY_SECONDS, ObjectStore
 from millpond.backup.bucket_lock import LOCK
 from millpond.wire.durations import Duration
@@ -33,10 +34,6 @@ KEEP: Final = ".keep"
 """The suffix of a file beside a snapshot that may have records which the cluster has lost. While the file is
 there, the snapshot is not removed.
 """
-BESIDE: Final = ".new"
-"""The suffix of a file until it is completely written."""
-_SYNC_BYTES: Final = 4 << 20
-"""How much is written between two syncs. A broker on the same disk would wait for that of a whole file."""
 _OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))
 _SYSTEM_ENTRIES: Final = frozenset(
     ("lost+found", ".DS_Store", "Thumbs.db", "@eaDir", "#recycle", "#snapshot", ".snapshot", ".zfs")
@@ -215,20 +212,8 @@ class DirectoryStore:
 
     def _write(self, path: Path, data: bytes) -> None:
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        beside = path.with_name(path.name + BESIDE)
-        try:
-            descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-            with os.fdopen(descriptor, "wb") as file:
-                for start in range(0, max(1, len(data)), _SYNC_BYTES):
-                    file.write(memoryview(data)[start : start + _SYNC_BYTES])
-                    file.flush()
-                    system.sync_file(descriptor)
-            beside.replace(path)
-            _sync_directory(path.parent)
-        except OSError as error:
-            with suppress(OSError):
-                beside.unlink(missing_ok=True)
-            raise type(error)(error.errno, error.strerror, str(path)) from None
+        replace_file(path, data, 0o600)
+        _sync_directory(path.parent)
 
     async def remove(self, name: str) -> None:
         await asyncio.to_thread((self._root / name).unlink, missing_ok=True)

@@ -17,7 +17,7 @@ import click
 from millpond.cli.columns import Columns, Format, Refused, columns_of
 from millpond.cli.hints import described
 from millpond.cli.output import counted
-from millpond.cli.progress import Progress
+from millpond.cli.progress import InputBar
 from millpond.cli.streams import Source
 from millpond.wire.errors import InvalidRecord, MillpondError, Outcome, PartialDelivery, RecordTooLarge
 
@@ -74,7 +74,7 @@ class SendCounts:
 
 
 async def stream(
-    source: Source, records: Input, form: Format, sender: Sender, progress: Progress, *, encode: Encode
+    source: Source, records: Input, form: Format, sender: Sender, progress: InputBar, *, encode: Encode
 ) -> None:
     """Send every record. Raises BadInput for an invalid one, after those before it are acknowledged."""
     tally = sender.tally

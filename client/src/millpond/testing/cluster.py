@@ -522,9 +522,8 @@ def _probe_readiness(broker: BrokerProcess, until: float) -> Steps[bool]:
     """Whether the broker reports on its HTTP port that it is ready. False if it does not answer in time."""
     if broker.pid is None:
         raise BrokerNotReady(reason=f"{broker} is not running")
-    host, _, port = broker.ready["http"].rpartition(":")
     # The kernel accepts connections even for a paused process: neither of these calls waits for the broker.
-    connection = http.client.HTTPConnection(host, int(port), timeout=5)
+    connection = http.client.HTTPConnection(broker.ready["http"], timeout=5)
     try:
         connection.request("GET", "/readyz", headers={"Connection": "close"})
         if not (yield Wait(connection.sock.fileno(), until)):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 from typing import Protocol
 
@@ -26,7 +25,7 @@ def text_of(data: bytes, errors: str = "strict") -> str:
     unless `errors` names another of Python's error handlers.
     """
     try:
-        return io.TextIOWrapper(io.BytesIO(data), json.detect_encoding(data), errors).read()
+        return data.decode(json.detect_encoding(data), errors).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
         raise NotText.of(error) from None
 

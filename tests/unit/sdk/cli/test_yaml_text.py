@@ -42,11 +42,16 @@ def test_a_topic_is_printed_as_readable_yaml() -> None:
 name: orders
 config:
   flush: commit
-  note: ""
+  note: ''
 partitions:
-  - isr:
-      - 1
-      - 2
-  - isr: []
+- isr:
+  - 1
+  - 2
+- isr: []
 """
     )
+
+
+@pytest.mark.parametrize("text", ["1e3", "0o17", "09", "+.5", "y", "N", "on", "1_000", "2026-01-01"])
+def test_a_string_that_some_reader_takes_for_something_else_is_quoted(text):
+    assert yaml_document({"v": text, "n1": 1000}) == f"---\nv: '{text}'\nn1: 1000\n"

@@ -20,7 +20,7 @@ from millpond.wire.errors import InvalidConfig
         ("[::1]", ("[::1]:7070",)),
         ("::1", ("[::1]:7070",)),
         ("fe80::a1:20ff", ("[fe80::a1:20ff]:7070",)),
-        ("fe80:0:0:0:0:0:0:1:7071", ("[fe80:0:0:0:0:0:0:1]:7071",)),
+        ("Broker-1:1", ("Broker-1:1",)),
         ("http://a:1", ("a:1",)),
         ("millpond://a:1/,b", ("a:1", "b:7070")),
         ("TCP://[::1]:5", ("[::1]:5",)),
@@ -49,6 +49,7 @@ def test_addresses_are_parsed_with_or_without_port_scheme_and_brackets(
             "a..b:1",
             "[a]:1",
             "[::1]7070",
+            "fe80:0:0:0:0:0:0:1:7071",
         ),
         *("[::1", "a:" + "9" * 5000, "http://a:1/path", "http://u:p@a:1", "a:٣"),
     ],
@@ -59,7 +60,7 @@ def test_an_invalid_address_is_named_in_the_error(text: str) -> None:
 
 
 def test_an_ipv6_address_that_may_end_with_a_port_is_asked_for_its_brackets() -> None:
-    with pytest.raises(InvalidConfig, match=r"brackets .*: \[::1\]:7070, or \[::1:7070\]:7070"):
+    with pytest.raises(InvalidConfig, match=r"brackets.*: \[::1\]:7070, or \[::1:7070\]:7070"):
         addresses_of("::1:7070")
 
 

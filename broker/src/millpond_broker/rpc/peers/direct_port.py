@@ -25,6 +25,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from millpond._streams.frame_socket import FrameSocket, connect, framed
+from millpond.wire.addresses import split_address
 from millpond.wire.frame_buffer import LENGTH_BYTES
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.observe.logs import event
@@ -178,7 +179,7 @@ class DirectPort:
         paused = self._paused_if_urgent if is_urgent else self._paused
         if max(self._paused.get(address, 0.0), paused.get(address, 0.0)) > loop.time():
             return None
-        host = address.rpartition(":")[0].strip("[]")
+        host, _ = split_address(address)
         connection = stream = None
         try:
             async with asyncio.timeout(seconds):

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
+from millpond.wire.addresses import split_address
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason, unreached
 from millpond_broker.rpc.peers.log import PeerLog
@@ -50,7 +51,7 @@ class Route(NamedTuple):
     @property
     def certified_host(self) -> str:
         """The host that the peer's certificate must have."""
-        return host_of(self.name) if self.name else self.address.rpartition(":")[0].strip("[]")
+        return host_of(self.name) if self.name else split_address(self.address)[0]
 
 
 @dataclass(slots=True)

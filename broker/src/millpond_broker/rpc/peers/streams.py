@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 import grpc
 
+from millpond.wire.addresses import join_address, split_address
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import (
     ROUND_TRIPS_TO_ASK,
@@ -107,10 +108,10 @@ class GrpcPeerStreams:
         port = await _run_in_thread(self._port.start)
         self._is_started = True
         options = self._port.options
-        host = options.listen.rpartition(":")[0]
+        host, _ = split_address(options.listen)
         if options.is_direct:
-            self._direct.listen(f"{host}:{options.direct_port}")
-        return options.advertise or f"{host}:{port}"
+            self._direct.listen(join_address(host, options.direct_port))
+        return options.advertise or join_address(host, port)
 
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
         """Open an authenticated stream to a broker. Raises PeerUnreachable and PeerRefused."""

@@ -22,6 +22,7 @@ from contextlib import ExitStack, suppress
 from typing import Final
 
 from millpond._streams.frame_socket import forget_tls_errors
+from millpond.wire.addresses import split_address
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 from millpond_broker.platforms import limit_silence, wait_for_socket
 from millpond_broker.rpc.encryption import Encryption
@@ -62,7 +63,7 @@ class DirectSender:
 
     def __init__(self, route: Route, proven: AuthenticatedPeer, encryption: Encryption) -> None:
         """Connect to the port that the peer has offered. Blocks. Raises OSError."""
-        host = route.address.rpartition(":")[0].strip("[]")
+        host, _ = split_address(route.address)
         with ExitStack() as opened:
             connection = socket.create_connection((host, proven.direct_port), CONNECT_SECONDS_MAX)
             opened.enter_context(connection)

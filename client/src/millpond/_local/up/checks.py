@@ -23,8 +23,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from millpond._local.atomic_file import BESIDE
 from millpond._local.up.cluster_file import BROKERS_MAX, RECORD, ClusterRecord, read_record
+from millpond._platform.files import BESIDE
 from millpond.wire.errors import InvalidConfig, NotADataDirectory
 from millpond.wire.text_files import read_text
 

@@ -36,6 +36,7 @@ from millpond._transport.connection.core_channels import CoreChannels
 from millpond._transport.connection.proxies import BROKEN, ProxySigns
 from millpond._transport.connection.tls import ClientTls, why_unreached
 from millpond.v1 import metadata_pb2
+from millpond.wire.addresses import split_address
 from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (
     ClusterUnavailable,
@@ -337,12 +338,12 @@ class Link:
         may_move = may_move and not self.is_tunnelled
         if not (may_move and self._is_direct and system.can_use_own_sockets(asyncio.get_running_loop())):
             return self._start_stream(multicallable, more=((SIGNS_KEY, "1"),))
-        wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
+        wished = wish(split_address(self.address)[1], is_encrypted=self._tls is not None)
         return self._start_stream(multicallable, more=((SIGNS_KEY, "1"), (WISH_KEY, wished)))
 
     async def connect_directly(self, offer: Offer) -> FrameSocket:
         """Return the direct connection that the broker has offered for a stream (rule N5). Raises OSError."""
-        host = self.address.rpartition(":")[0].strip("[]")
+        host, _ = split_address(self.address)
         tls = self._tls
         self.direct_address = f"{host}:{offer.port}"
         connection = await connect(host, offer.port)

@@ -66,5 +66,4 @@ async def _knows_broker_at(
         return False
     finally:
         await link.close()
-    known = (broker.address.rpartition(":") for broker in answer.brokers)
-    return any(host in _THIS_MACHINE and number == str(port) for host, _, number in known)
+    return any(broker.address == f"{host}:{port}" for broker in answer.brokers for host in _THIS_MACHINE)

@@ -18,6 +18,7 @@ import grpc
 
 from millpond._core.cluster_view import NotTrusted, Unreached
 from millpond._streams.frame_socket import connect
+from millpond.wire.addresses import split_address
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.text_files import text_of
 
@@ -223,13 +224,12 @@ _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL", "R
 
 async def why_unreached(address: str, tls: ClientTls | None) -> str | None:
     """Connect to an address again, and return what is wrong with it, or None if nothing is found."""
-    host, _, port = address.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
+    host, port = split_address(address)
     context = _unverified_context() if tls is None else tls.context
     made = None
     try:
         async with asyncio.timeout(EXAMINE_SECONDS_MAX):
-            made = await connect(host, int(port), may_block=True)
+            made = await connect(host, port, may_block=True)
             reader, writer = await asyncio.open_connection(sock=made, ssl=context, server_hostname=host)
             try:
                 if tls is None:

@@ -17,7 +17,7 @@ from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.hints import described
 from millpond.cli.output import counted, say
-from millpond.cli.progress import record_bar
+from millpond.cli.progress import RecordBar
 from millpond.cli.session import (
     CLIENT_ID,
     ENCRYPTION,
@@ -113,7 +113,7 @@ def command(
 
     async def save(client: Client) -> Saved:
         async with opened(where, is_new=True, is_dry=dry_run, timeout=client.connection.timeout) as store:
-            with record_bar() as progress:
+            with RecordBar() as progress:
                 return await back_up(
                     client,
                     store,

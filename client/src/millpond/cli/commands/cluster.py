@@ -28,7 +28,7 @@ from millpond.cli.health import (
 )
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
-from millpond.cli.progress import move_bar
+from millpond.cli.progress import MoveBar
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, common_with, with_client
 from millpond.cli.standby_text import status_lines
 from millpond.cli.tolerance import tolerance_as_json, tolerance_text, warn_of_fewer_replicas, warn_of_restart
@@ -519,7 +519,7 @@ def rebalance(
         )
         if without or replicas:
             warn_of_fewer_replicas(await run(dry_run=True), client.connection.view.topics, replicas)
-        with move_bar() as bar:
+        with MoveBar() as bar:
             return await run(dry_run=dry_run, on_progress=bar.show)
 
     moves = with_client(common, work)

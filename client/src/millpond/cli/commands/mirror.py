@@ -200,7 +200,6 @@ class _MirrorLog(RecordBar):
     """Shows the first copy, and says when a mirror begins to wait or to work. Problems are in its log."""
 
     def __init__(self, common: CommonOptions) -> None:
-        super().__init__(sys.stderr)
         self._common = common
         self._outage = ""
         self._has_begun = False

@@ -18,7 +18,7 @@ from millpond.cli.columns import Format
 from millpond.cli.hints import described
 from millpond.cli.inputs import FORMS, Input
 from millpond.cli.output import say
-from millpond.cli.progress import progress_of
+from millpond.cli.progress import InputBar
 from millpond.cli.scheduling import ScheduleCounts, ScheduledSender, Times, scheduling
 from millpond.cli.sending import BadInput, SendCounts, Sender, stream
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common_with, with_client
@@ -191,7 +191,7 @@ def _produce(
 
             await _check_topic(client, topic, where["partition"])
             encode = partial(JsonConverter(client).from_json, topic)
-            progress = progress_of(fd, sys.stderr)
+            progress = InputBar(fd)
             making = client.producer(**options, delivery_timeout=timeout)
             async with making as producer, asyncio.TaskGroup() as tasks:
                 with progress:

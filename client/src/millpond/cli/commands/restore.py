@@ -10,7 +10,7 @@ import click
 from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, print_table, say
-from millpond.cli.progress import record_bar
+from millpond.cli.progress import RecordBar
 from millpond.cli.session import LONG_TIMEOUT_SECONDS, CommonOptions, common_with_long_timeout, with_client
 from millpond.wire.errors import UnknownTopic
 
@@ -86,7 +86,7 @@ def command(
 
     async def work(client: Client) -> Restored:
         async with opened(where, timeout=client.connection.timeout) as store:
-            with record_bar() as progress:
+            with RecordBar() as progress:
                 return await restore(
                     client,
                     store,

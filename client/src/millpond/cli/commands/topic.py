@@ -15,7 +15,7 @@ from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
-from millpond.cli.progress import move_bar
+from millpond.cli.progress import MoveBar
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.tolerance import warn_of_fewer_replicas
 from millpond.cli.values import TIMES, Mebibytes, position, settings_of
@@ -319,7 +319,7 @@ def alter(
         if changes_settings:
             await alter_topic()
         warn_of_fewer_replicas(planned, client.connection.view.topics, replicas, min_insync)
-        with move_bar() as bar:
+        with MoveBar() as bar:
             await set_replicas(on_progress=bar.show)
         return await client.admin.describe_topic(name)
 

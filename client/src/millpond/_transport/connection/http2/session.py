@@ -27,6 +27,7 @@ from millpond._runner import forks
 from millpond._runtime import process
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
+from millpond.wire.addresses import split_address
 from millpond.wire.frame_buffer import BUFFER_BYTES, FrameBuffer
 
 CONNECT_SECONDS: Final = 2.0
@@ -145,10 +146,9 @@ class Http2Session:
     # --- the connection ---------------------------------------------------------------------------------
 
     async def _connect(self, address: str, tls: ssl.SSLContext | None) -> None:
-        host, _, port = address.rpartition(":")
-        host = host.strip("[]")
+        host, port = split_address(address)
         try:
-            connection = await (self._dial() if self._dial else connect(host, int(port), may_block=True))
+            connection = await (self._dial() if self._dial else connect(host, port, may_block=True))
             self._begin_step()
             self._socket = await framed(connection, 0, tls, host)
             self._begin_step()
