@@ -29,7 +29,6 @@ def supervise(words: Sequence[str], grace_s: float) -> NoReturn:
     """Run `millpond WORDS` until Ctrl-C or SIGTERM, and again after each change below the current directory.
     A child that ends by itself, as after a syntax error, is started at the next change.
     """
-
     interrupt = KeyboardInterrupt
 
     def terminate(_number: int, _frame: object) -> None:
