@@ -104,3 +104,13 @@ def test_a_long_page_of_a_queue_has_each_message_once(gateway: Gateway):
     rest = gateway.ok("GET", f"/v1/queues/{topic}/messages?after={first['next']}")["messages"]
     assert len(rest) == 10
     assert sorted(each["message"]["value"] for each in first["messages"] + rest) == list(range(260))
+
+
+def test_an_upload_of_several_batches_with_a_key_is_written_once_and_in_order(gateway: Gateway):
+    topic = gateway.topic(partitions=1)
+    to = f"/v1/topics/{topic}/messages"
+    messages = [{"value": f"{number:01000}"} for number in range(5000)]
+    first = gateway.ok("POST", to, messages, Idempotency_Key="upload")
+    assert [each["offset"] for each in first["results"]] == list(range(5000))
+    assert gateway.ok("POST", to, messages, Idempotency_Key="upload") == first
+    assert count(gateway, topic) == 5000

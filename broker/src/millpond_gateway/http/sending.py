@@ -214,7 +214,7 @@ class RequestSender:
             topic = producer.topic(self._topic, priority=message.priority).name
             self.results[index] = Result(topic=topic, id=made.id, at=round(1000 * made.at.timestamp()))
 
-    async def _send(self, way: SendOptions, indexes: Sequence[int], number: int) -> None:
+    async def _send(self, way: SendOptions, indexes: Sequence[int], number: int | str) -> None:
         """Send the messages with these indexes in one call, and record their results.
 
         `number` is the call's position in the request. It gives each call an idempotency key of its own.
@@ -258,6 +258,9 @@ class RequestSender:
                 if isinstance(error, RecordTooLarge)
                 else []
             )
+            if isinstance(error, RecordTooLarge) and not large and key is not None and len(indexes) > 1:
+                await self._send_halves(way, indexes, number)
+                return
             self._record_errors(dict.fromkeys(large or indexes, error))
             if 0 < len(large) < len(indexes):
                 await self._send(way, sorted(set(indexes).difference(large)), number)
@@ -265,6 +268,15 @@ class RequestSender:
             self._record_errors(dict.fromkeys(indexes, InvalidRequest(reason=str(error))))
         if sent is not None:
             self._record_results(sent, indexes)
+
+    async def _send_halves(self, way: SendOptions, indexes: Sequence[int], number: int | str) -> None:
+        """Send messages that exceed the one batch which an idempotency key covers. A retry splits alike."""
+        half = len(indexes) // 2
+        await self._send(way, indexes[:half], f"{number}.0")
+        if self.error is None:
+            await self._send(way, indexes[half:], f"{number}.1")
+        else:  # they must not overtake the failed ones
+            self._record_errors(dict.fromkeys(indexes[half:], self.error))
 
     def _record_results(self, sent: SendResult, indexes: Sequence[int]) -> None:
         times = sent.timestamps if self._key is None else repeat(None)
