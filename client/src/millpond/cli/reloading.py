@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, NoReturn
 
 from millpond.cli import Terminated
@@ -40,28 +41,32 @@ def supervise(words: Sequence[str], grace_s: float) -> NoReturn:
     # Write no bytecode: Python would use a stale one for a file that was saved twice within a second, with
     # the same size.
     environment = {**os.environ, _CHILD: "1", "PYTHONDONTWRITEBYTECODE": "1"}
-    from watchfiles import PythonFilter, watch  # noqa: PLC0415 - only `--reload` pays for it
+    from watchfiles import watch  # noqa: PLC0415 - only `--reload` pays for it
 
-    # It begins to watch at its first timeout, and then misses no change.
-    changes = watch(
-        ".",
-        watch_filter=PythonFilter(),
-        rust_timeout=POLL_MS,
-        yield_on_timeout=True,
-        ignore_permission_denied=True,
+    # With a filter of its own, it would yield nothing for as long as a log or a data file keeps changing.
+    events = watch(
+        ".", watch_filter=None, rust_timeout=POLL_MS, yield_on_timeout=True, ignore_permission_denied=True
     )
-    next(changes)
+    changes = (set(filter(_is_source, (os.path.relpath(path) for _, path in each))) for each in events)
+    next(changes)  # it begins to watch here, and then misses no change
     while True:
         child = subprocess.Popen([sys.executable, "-m", "millpond", *words], env=environment)  # noqa: S603 - this very command
         try:
             while not (changed := next(changes)):
                 if child.returncode is None and child.poll() is not None:
                     say(f"the worker has ended with status {child.returncode}; waiting for a file to change")
-            say(f"{os.path.relpath(min(path for _, path in changed))} has changed; starting again")
+            say(f"{min(changed)} has changed; starting again")
         except KeyboardInterrupt:  # watchfiles raises this for any signal
             raise interrupt from None
         finally:
             _end(child, grace_s + END_SECONDS)
+
+
+def _is_source(path: str) -> bool:
+    """Whether a relative path is a Python file that is neither hidden nor part of an installed package."""
+    return path.endswith(".py") and not any(
+        part.startswith(".") or part in ("site-packages", "node_modules") for part in Path(path).parts
+    )
 
 
 def _end(child: subprocess.Popen[bytes], seconds: float) -> None:
