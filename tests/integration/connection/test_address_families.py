@@ -9,6 +9,9 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from millpond._local.ports import free_ports
+from millpond._runner.forks import _resolve_address
+from millpond._streams.notices import Offer
+from millpond._transport.connection.channel import Link
 from millpond.cli.liveness import answering
 from millpond_broker.observe.http import HttpServer
 from tests.support.gateway import running
@@ -25,10 +28,12 @@ def has_ipv6_loopback():
     return True
 
 
-pytestmark = [
-    pytest.mark.skipif(not has_ipv6_loopback(), reason="NOT TESTED: this machine has no IPv6"),
-    pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"]),
-]
+pytestmark = pytest.mark.skipif(not has_ipv6_loopback(), reason="NOT TESTED: this machine has no IPv6")
+
+
+@pytest.fixture(params=["0.0.0.0", "[::]"])
+def wildcard(request):
+    return request.param
 
 
 def check_reachable(address):
@@ -65,3 +70,14 @@ async def test_the_health_check_of_a_broker_takes_both(wildcard):
         check_reachable(await server.start())
     finally:
         await server.stop()
+
+
+async def test_a_fork_can_look_up_the_address_of_a_direct_connection_over_ipv6():
+    with socket.socket(socket.AF_INET6) as closed:
+        closed.bind(("::1", 0))
+        port = closed.getsockname()[1]
+        link = Link(f"[::1]:{port}", "tests", lambda: None)
+        with pytest.raises(ConnectionRefusedError):
+            await link.connect_directly(Offer(port, b"ticket", b"receipt"))
+        await link.close()
+    assert _resolve_address(link.direct_address) == {("::1", port)}

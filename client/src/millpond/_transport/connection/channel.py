@@ -36,7 +36,7 @@ from millpond._transport.connection.core_channels import CoreChannels
 from millpond._transport.connection.proxies import BROKEN, ProxySigns
 from millpond._transport.connection.tls import ClientTls, why_unreached
 from millpond.v1 import metadata_pb2
-from millpond.wire.addresses import split_address
+from millpond.wire.addresses import join_address, split_address
 from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (
     ClusterUnavailable,
@@ -345,7 +345,7 @@ class Link:
         """Return the direct connection that the broker has offered for a stream (rule N5). Raises OSError."""
         host, _ = split_address(self.address)
         tls = self._tls
-        self.direct_address = f"{host}:{offer.port}"
+        self.direct_address = join_address(host, offer.port)
         connection = await connect(host, offer.port)
         socket = await framed(connection, TICKET_BYTES, None if tls is None else tls.context, host)
         try:
