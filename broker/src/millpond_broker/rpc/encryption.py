@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
+from millpond.wire.addresses import split_address
 from millpond_broker.platforms import local_address, private_file
 from millpond_broker.rpc.mixed_port import MixedPort
 
@@ -187,14 +188,14 @@ def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
 
 def _uses_tls(target: str) -> bool:
     """Whether the broker at a gRPC target uses TLS. If it cannot be reached, assume that it does."""
-    host, _, port = target.rpartition("/")[2].rpartition(":")
+    address = split_address(target.rpartition("/")[2])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # nothing is sent over this connection
     context.set_alpn_protocols(["h2"])
     try:
         with (
-            socket.create_connection((host.strip("[]"), int(port)), PROBE_SECONDS_MAX) as connection,
+            socket.create_connection(address, PROBE_SECONDS_MAX) as connection,
             context.wrap_socket(connection),
         ):
             return True

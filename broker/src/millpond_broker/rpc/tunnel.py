@@ -16,6 +16,7 @@ from ipaddress import ip_address
 from typing import Final, TypeAlias
 
 from millpond.v1.metadata_pb2 import TunnelRequest, TunnelResponse
+from millpond.wire.addresses import join_address
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import address_key
@@ -86,9 +87,7 @@ class Tunnels:
                 raise BrokerNotReady(reason="it cannot reach the other end of the tunnel") from None
             try:
                 host, port, *_ = writer.get_extra_info("sockname")
-                if ":" in host:
-                    host = f"[{host}]"  # IPv6
-                notice = TunnelNotice(f"{host}:{port}", peer)
+                notice = TunnelNotice(join_address(host, port), peer)
                 await self._notify(member, notice)
                 async with asyncio.TaskGroup() as group:
                     tasks = [
@@ -204,6 +203,7 @@ async def _connect(addresses: list[str]) -> tuple[asyncio.StreamReader, asyncio.
 
 
 def _host_of(address: str) -> str:
+    """Unlike `split_address`, this accepts IPv6 without brackets, which is how members send `listen`."""
     return address.rpartition(":")[0].strip("[]")
 
 
