@@ -163,7 +163,8 @@ def _header_of(rows: list[_Row], used: set[int]) -> _Row:
     header = next((row for row in rows if row.filled >= named), None)
     if header is None:
         raise ValueError("cannot be read: no row has a name for each column; add the missing names")
-    for row in reversed(rows[: rows.index(header)]):
+    above, below = rows[: rows.index(header)], rows[rows.index(header) + 1 :]
+    for row in reversed(above):
         if not row.filled:
             break
         if len(row.filled) >= max(2, len(used) / 2):
@@ -175,5 +176,13 @@ def _header_of(rows: list[_Row], used: set[int]) -> _Row:
         raise ValueError(
             f"cannot be read: line {header.start + 1} is the first to fill each column, but begins with"
             f" {first!r}; put a row with a name for each column above it"
+        )
+    titles = sum(bool(row.filled) for row in above)
+    are_split = [len(row.cells) > 1 for row in below if row.filled]
+    heads_a_table = sum(are_split) > len(are_split) / 2
+    if titles and titles + len(are_split) > 1 and not heads_a_table:
+        raise ValueError(
+            f"cannot be read: line {header.start + 1} may be a header below a title, or data with too many"
+            " cells. Remove the title, or fix that line; for one column, pass a --delimiter that no cell has"
         )
     return header

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Final
 
@@ -34,6 +35,8 @@ class JsonValues:
         """The length of the text at which an incomplete value is tried again."""
         self._count = 0
         """How many values have been split off."""
+        self._lines = 0
+        """How many line feeds came before `_text`."""
 
     def feed(self, piece: bytes) -> list[bytes]:
         """Return the values that end in this piece."""
@@ -49,9 +52,10 @@ class JsonValues:
                 values = _values_in(text[: max(0, end)])
             except (DecodeError, RecursionError) as error:
                 if "truncated" not in str(error):
-                    raise ValueError(f"is not JSON, or one after it is not: {error}") from None
+                    raise self._not_json(error) from None
             else:
                 if self._count + len(values) > 1 or (values and text.lstrip()[:1] != b"["):
+                    self._lines += text.count(b"\n", 0, max(0, end))
                     del text[: max(0, end)]
                     self._retry_at = 0
                     return self._split(values)
@@ -64,7 +68,19 @@ class JsonValues:
         try:
             return self._split(_values_in(self._text))
         except (DecodeError, RecursionError) as error:
-            raise ValueError(f"is not JSON, or one after it is not: {error}") from None
+            raise self._not_json(error) from None
+
+    def _not_json(self, error: Exception) -> ValueError:
+        """Describe an error by its line in the input, since the decoder's offset counts only `_text`."""
+
+        def place(offset: re.Match[str]) -> str:
+            at = int(offset[1])
+            line = self._lines + self._text.count(b"\n", 0, at) + 1
+            column = at - self._text.rfind(b"\n", 0, at)
+            return f"in line {line:,}, near byte {column:,}"
+
+        reason = re.sub(r"\(byte (\d+)\)", place, str(error))
+        return ValueError(f"is not JSON, or one after it is not: {reason}")
 
     def _split(self, values: list[Raw]) -> list[bytes]:
         self._count += len(values)

@@ -179,6 +179,14 @@ def test_nothing_of_a_damaged_array_is_sent(text, size):
     assert records.wrong is not None
 
 
+@pytest.mark.parametrize("size", [1, None])
+@pytest.mark.parametrize(
+    "text", ['[\n{"a": 1},\n{"a": 2},\n\n{"a": NaN}\n]', '{\n"a": 1\n}\n{"a": 2}\n{"a": NaN}\n']
+)
+def test_an_error_in_json_of_several_lines_names_its_line(text, size):
+    assert "in line 5, near byte 7" in read(text.encode(), "json-values", size).wrong
+
+
 def test_indented_objects_are_sent_before_their_input_ends():
     records = Input("json-values")
     assert records.feed(b'{\n  "id": 1\n}\n') == [b'{\n  "id": 1\n}']
@@ -209,6 +217,8 @@ def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
         ("item,who\npen, c1\n", [{"item": "pen", "who": " c1"}]),
         ("mail\na;b\nc\n", [{"mail": "a;b"}, {"mail": "c"}]),
         ("\n,,\n", []),
+        ("Orders\nid,name\n", []),
+        ("Shop\nOrders\nMay\nid,name\na,Ann\n", [{"id": "a", "name": "Ann"}]),
     ],
 )
 def test_the_header_is_the_first_row_that_fills_every_column_in_use(text, rows):
@@ -225,6 +235,9 @@ def test_the_header_is_the_first_row_that_fills_every_column_in_use(text, rows):
         ("a,a\n1,2\n", "'a' 2 times"),
         ("1,Ann\n2,Bob\n", "begins with '1'"),
         ("price\n1,5\n2,5\n", "begins with '1'"),
+        ("name\nAnn\nBob\nLee, Cy\nDan\n", "line 4 may be a header below a title, or data"),
+        ("name\nAnn\nLee, Cy\n", "line 3 may be a header below a title, or data"),
+        ("id,name\na,Ann\nb,Bob\n\nTotal,2,rows\n", "line 5 may be a header below a title, or data"),
     ],
 )
 def test_nothing_of_an_ambiguous_sheet_is_sent(text, cause):
