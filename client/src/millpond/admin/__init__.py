@@ -52,7 +52,7 @@ from millpond.admin.trace import MessageTraces
 from millpond.admin.traces import TraceSearch
 from millpond.admin.transactions import TransactionAdmin
 from millpond.schedules import ScheduleAdmin
-from millpond.wire.amounts import units_of_setting, whole_in
+from millpond.wire.amounts import without_unit
 from millpond.wire.as_dict import dict_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import (
@@ -884,14 +884,7 @@ def _checked_partitions(topic: TopicView, wanted: Sequence[int] | None) -> Seque
 
 def _config_as_strings(config: Mapping[str, Any] | None) -> dict[str, str]:
     """Convert settings to strings. None, which means no limit, becomes -1."""
-    texts = {key: _setting_as_string(value) for key, value in (config or {}).items()}
-    for key, text in texts.items():
-        if (units := units_of_setting(key)) and text[-1:].isalpha():  # brokers take only plain numbers
-            try:
-                texts[key] = str(whole_in(text, units))
-            except ValueError as error:
-                raise InvalidConfig(key=key, reason=str(error)) from None
-    return texts
+    return {key: without_unit(key, _setting_as_string(value)) for key, value in (config or {}).items()}
 
 
 def _setting_as_string(value: object) -> str:

@@ -14,7 +14,7 @@ from typing import BinaryIO, Final, Protocol
 import click
 
 from millpond.cli.csv_rows import CsvRows
-from millpond.cli.json_values import JsonValues, is_one_value
+from millpond.cli.json_values import JsonValues
 from millpond.cli.streams import Lines
 from millpond.wire.text_files import NotText, text_of
 
@@ -94,10 +94,19 @@ class Input:
         is_array = line.startswith(b"[")
         if not (newline or is_array or is_end or len(start) > RECORD_BYTES_MAX):
             return b""
-        if is_array or (line.startswith(b"{") and not is_one_value(bytes(line))):
+        if is_array or (line.startswith(b"{") and not _is_one_value(line)):
             self._splitter = JsonValues(keeps_lines=self._form == "json-values")
         self._json_start = None
         return bytes(start)
+
+
+def _is_one_value(line: bytearray) -> bool:
+    """Whether a line is a whole JSON value. It may have NaN, as every other line may."""
+    try:
+        json.loads(line)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 class _Decoder:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from typing import Final
 
 from msgspec import DecodeError, Raw, json
@@ -14,13 +13,6 @@ _LONG_BYTES: Final = 1 << 16
 
 _values_in: Final = json.Decoder(Raw).decode_lines
 _elements_of: Final = json.Decoder(list[Raw]).decode
-
-
-def is_one_value(text: bytes) -> bool:
-    """Whether the text is a whole JSON value."""
-    with suppress(DecodeError, RecursionError):
-        return len(_values_in(text)) == 1
-    return False
 
 
 class JsonValues:

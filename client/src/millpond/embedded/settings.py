@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Literal
 
+from millpond.wire.amounts import without_unit
 from millpond.wire.errors import InvalidConfig, NotADataDirectory, StorageFailed, StorageFull
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig
 from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
@@ -41,7 +42,8 @@ that are read or written when the queue is opened.
 
 def parse_config(config: Mapping[str, str | int], flush: Literal["commit", "interval"]) -> TopicConfig:
     """Convert the arguments of `open` to topic settings. Raises InvalidConfig."""
-    settings = TopicConfig.parse(config, base=TopicConfig(retention_ms=None))
+    plain = {key: without_unit(key, it) if isinstance(it, str) else it for key, it in config.items()}
+    settings = TopicConfig.parse(plain, base=TopicConfig(retention_ms=None))
     for key in (key for key in config if key in WITHOUT_EFFECT or key.startswith(NOTE)):
         raise InvalidConfig(key=key, reason="has no effect in an embedded queue")
     if "flush" in config:

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Final
 
+from millpond.wire.errors import InvalidConfig
+
 Units = Mapping[str, int]
 
 TIMES: Final[Units] = {"w": 604_800_000, "d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
@@ -44,3 +46,13 @@ def units_of_setting(key: str) -> Units | None:
     """Return the units of a topic's setting, if it is a duration or a size."""
     words = [] if "." in key else key.split("_")  # a note is free text
     return TIMES if "ms" in words else SIZES if "bytes" in words or key == "catch_up_rate" else None
+
+
+def without_unit(key: str, text: str) -> str:
+    """Return a topic's setting as it is stored, which is a plain number for a duration or a size."""
+    if not ((units := units_of_setting(key)) and text[-1:].isalpha()):
+        return text
+    try:
+        return str(whole_in(text, units))
+    except ValueError as error:
+        raise InvalidConfig(key=key, reason=str(error)) from None

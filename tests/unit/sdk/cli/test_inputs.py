@@ -187,6 +187,11 @@ def test_an_error_in_json_of_several_lines_names_its_line(text, size):
     assert "in line 5, near byte 7" in read(text.encode(), "json-values", size).wrong
 
 
+def test_the_first_line_of_json_lines_is_read_like_the_others():
+    lines = [b'{"a": NaN}', b'{"a": 1}', b'{"a": NaN}']
+    assert found(b"\n".join(lines), "json-values") == lines
+
+
 def test_indented_objects_are_sent_before_their_input_ends():
     records = Input("json-values")
     assert records.feed(b'{\n  "id": 1\n}\n') == [b'{\n  "id": 1\n}']

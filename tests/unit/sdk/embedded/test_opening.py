@@ -18,6 +18,7 @@ from millpond.errors import (
     DirectoryInUse,
     InvalidConfig,
     NotADataDirectory,
+    RecordTooLarge,
     StorageFailed,
     StorageFull,
     UnsupportedFormat,
@@ -325,3 +326,10 @@ def test_a_partition_whose_directory_is_gone_begins_anew_and_says_so(
         assert stats.log_start == stats.log_end >= 10, "no offset is given out twice"
         assert queue.stats().partitions[0].log_end > 0
     assert [record.levelname for record in caplog.records if gone.name in record.getMessage()] == ["ERROR"]
+
+
+def test_settings_take_units(tmp_path):
+    with embedded.open(tmp_path, config={"record_bytes_max": "2KiB", "retention_ms": "7d"}) as queue:
+        with pytest.raises(RecordTooLarge) as raised:
+            queue.produce(b"k", bytes(3000))
+        assert raised.value.limit_bytes == 2048
