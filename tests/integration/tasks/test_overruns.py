@@ -95,6 +95,16 @@ def test_a_thread_that_outlasts_its_worker_keeps_its_place(real, time_limit):
     assert {each.type for each in info.errors} == ({"TimeoutError"} if time_limit else set())
 
 
+def test_a_last_attempt_that_outlasts_its_worker_does_not_run_again(real):
+    stubborn = Stubborn(real, time_limit=0.5, retries=0)
+    with working(real.app, grace=0):
+        block_until(lambda: stubborn.begun and stubborn.begun[0].cancelled)
+    real.start()
+    stubborn.assert_alone_and_end()
+    assert real.until_state(stubborn.job, "failed").attempts == 1
+    assert [each.id for each in stubborn.begun].count(stubborn.job.id) == 1
+
+
 @pytest.mark.parametrize("real", ["directory"], indirect=True)
 def test_a_call_that_still_waits_for_a_thread_ends_with_its_coroutine(real):
     go, calls = threading.Event(), []

@@ -309,7 +309,7 @@ class Dispatch:
             message.ack()
             return
         if message.is_deferred:  # the body still runs, so its message must stay unsettled: see `abandoned`
-            ended = ended._replace(lease=detached_lease(message))
+            ended = ended._replace(lease=detached_lease(message), is_abandoned=True)
         message.defer()  # a writer settles it
         self._to_store.append(ended)
         self._unstored += 1
@@ -350,7 +350,7 @@ class Dispatch:
 
     def _log_outcome(self, ended: Ended) -> None:
         """Log the attempt if `log_jobs` is on, and in any case a job that this release cannot run."""
-        call, lease, _, outcome, _, now_ms = ended
+        call, lease, outcome, now_ms = ended.call, ended.lease, ended.outcome, ended.now_ms
         if self._logs_jobs:
             seconds = (now_ms - (outcome.started_ms or now_ms)) / 1000
             template = "job %s of %s: %s after %.3f s, at attempt %d"

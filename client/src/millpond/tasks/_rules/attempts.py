@@ -131,6 +131,8 @@ class Ended(NamedTuple):
     wait_s: float | None
     """The wait before the next attempt after an error. None if there is none."""
     now_ms: int
+    is_abandoned: bool = False
+    """Whether the body still runs, so that `lease` reaches no queue."""
 
 
 Failing = Callable[[Status, Ended | None], AbstractAsyncContextManager[None]]
@@ -430,7 +432,8 @@ class Attempts:
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
                 async with self._failing(status, ended):
-                    status = await self._report_rejection(answer.status, lease)
+                    is_dead = lease.outcome == "reject" and not (ended and ended.is_abandoned)
+                    status = await self._report_rejection(answer.status, lease, is_dead=is_dead)
                 if status.is_final:
                     await count_legacy_members(self._port, [status])
             return
@@ -446,15 +449,19 @@ class Attempts:
             self._on_expired(status)
         lease.expire()
 
-    async def _report_rejection(self, status: Status, lease: Lease) -> Status:
-        """Tell the owner that a job's message is dead, which fails the job (rule J7). Returns its status."""
+    async def _report_rejection(self, status: Status, lease: Lease, *, is_dead: bool) -> Status:
+        """Tell the owner that a job's message is dead, which fails the job (rule J7). Returns its status.
+
+        Unless the rejection has reached the queue (`is_dead`), search there. After a false report, the owner
+        would take the message's next delivery for a redrive.
+        """
         call = status.call
-        if not (status.is_cancel_requested or lease.is_cancelled):  # a cancelled message gets no dead letter
+        if is_dead and not (status.is_cancel_requested or lease.is_cancelled):  # those get no dead letter
             dead = Sighting("dead", lease.attempt, _reason_of(status))
             answer = await ask(self._port, Report(call.id, status.stamp, dead, None))
             if isinstance(answer, Described):
                 return answer.status
-        return (await self._jobs.inspect(call.id, call.lane)).status  # the job has changed meanwhile
+        return (await self._jobs.inspect(call.id, call.lane)).status
 
 
 def _is_open_and_plain(status: Status) -> bool:
