@@ -14,7 +14,7 @@ def split_address(address: str, default_port: int | None = None) -> tuple[str, i
         port = default_port if parts.port is None else parts.port
         if host and port is not None and join_address(host, port) in (address, f"{address}:{default_port}"):
             return host, port
-    raise ValueError("is not host:port, or [::1]:7070 for IPv6, with a port up to 65535")
+    raise ValueError("is not host:port, or [::1]:7070 for IPv6, with a port from 1 to 65535")
 
 
 def join_address(host: str, port: int) -> str:
