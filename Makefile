@@ -18,6 +18,7 @@ CHAOS_ARGS ?=
 # RUNNING=1 kills real brokers, so accept it only from the command line, not the environment.
 RUNNING :=
 COMPARE_ARGS ?=
+BENCH ?=
 BENCH_ARGS ?=
 ON_CLOUD = $(if $(CLOUD),--sync-ms 2)
 
@@ -62,7 +63,7 @@ CORE := $(foreach part,storage replication metadata cluster,tests/unit/broker/$(
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
-# Pinned versions keep checks reproducible. `install-check` and `installations-check` cover the newest and oldest versions.
+# Pinned versions keep checks reproducible. `wheel` and `installations` cover the newest and oldest versions.
 PINNED ?= --constraint constraints.txt
 # uv creates the test environments ten times faster than pip. Like pip, it trusts the system certificates.
 UV_HOME := $(CURDIR)/.tools/uv
@@ -94,7 +95,7 @@ GO_PROTOS := $(patsubst %,millpond/v1/%.proto,admin errors fetch groups keys met
 
 .DELETE_ON_ERROR:
 # Each target that `make help-all` lists is a command, not a file.
-.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\043\043 / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connectors
+.PHONY: $(shell awk -F ':' '/^[a-z-]+:.*\043\043 / {print $$1}' Makefile) check-style check-types check-architecture check-tests chromium connector-tools
 
 ##@ Development
 
@@ -162,14 +163,14 @@ up: ## start the Compose cluster (`millpond up` needs no Docker); SECURE=1 adds 
 down: ## stop the Compose cluster; VOLUMES=1 also deletes its data
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
-containers-check: $(VENV)/.installed-dev ## test the Docker guide and an upgrade with each installed Compose version
+containers: $(VENV)/.installed-dev ## test the Docker guide and an upgrade with each installed Compose version
 	CONTAINERS_CHECK=1 $(PYTEST_IN_TURN) -rsP --tb=short tests/containers $(PYTEST_ARGS)
 
 chaos: $(VENV)/.installed-chaos ## kill, pause and disconnect brokers for MINUTES=n, and check for lost records; RUNNING=1 tests your running cluster
 	@COMPOSE='$(COMPOSE)' exec $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(filter 1,$(RUNNING)),--running --project '$(PROJECT)') $(CHAOS_ARGS)
 
-kubernetes-check: $(VENV)/.installed-dev ## test the Helm chart, an upgrade and a restore on a real kubelet: TEST_KUBECONFIG=file TEST_LOAD_IMAGES=command
+kubernetes: $(VENV)/.installed-dev ## test the Helm chart, an upgrade and a restore on a real kubelet: TEST_KUBECONFIG=file TEST_LOAD_IMAGES=command
 	@test -n "$$TEST_KUBECONFIG" || { echo "TEST_KUBECONFIG is not set: see docs/internals/contributing.md" >&2; exit 2; }
 	$(PYTEST_IN_TURN) --capture=no --tb=short tests/kubernetes $(PYTEST_ARGS)
 
@@ -187,7 +188,7 @@ proofs: $(VENV)/.installed-dev ## run fault injection tests on real clusters, an
 simulations: $(VENV)/.installed-dev ## run cluster simulations, exhaustive crash tests and randomized searches
 	$(PYTEST) -m '$(SIMULATIONS)$(AND_GATE)' $(PYTEST_ARGS)
 
-stale-check: $(VENV)/.installed-dev ## check that all tests, benchmarks and long-running scripts import, and planted bugs still apply
+stale: $(VENV)/.installed-dev ## check that all tests, benchmarks and long-running scripts import, and planted bugs still apply
 	$(PYTEST_IN_TURN) --plant-only $(PYTEST_ARGS)
 	$(BIN)/python -m tests.stale
 
@@ -200,7 +201,7 @@ IN_A_NEW_PLACE = set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
 	try() { echo "== $$1"; mkdir "$$where/$$1"; cd "$$where/$$1"; }; \
 	$(UV) build --python "$$python" --wheel --out-dir "$$where"; wheel=$$(echo "$$where"/*.whl)
 
-install-check: .tools/uv/.installed ## install the wheel with pip, and smoke-test it outside the checkout
+wheel: .tools/uv/.installed ## install the wheel with pip, and smoke-test it outside the checkout
 	@$(IN_A_NEW_PLACE); \
 	try pip; "$$python" -m venv venv; \
 	venv/bin/python $(PIP_INSTALL) --only-binary :all: --no-binary pysyncobj "$$wheel[all]"; \
@@ -212,7 +213,7 @@ proto-check: $(PROTO_VENV)/.installed $(VENV)/.installed-dev ## check that the c
 workflow-check: .tools/actionlint/.installed ## lint the GitHub workflow and .ci with actionlint and ShellCheck
 	PATH="$(CURDIR)/.tools/actionlint/bin:$$PATH"; actionlint .github/workflows/*.yml && shellcheck .ci/*
 
-deploy-check: $(VENV)/.installed-dev .tools/.installed ## validate the Helm chart, alerts and proxy configurations; test upgrades and drains on a Kubernetes control plane
+deploy-files: $(VENV)/.installed-dev .tools/.installed ## validate the Helm chart, alerts and proxy configurations; test upgrades and drains on a Kubernetes control plane
 ifndef GATE
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on a Kubernetes control plane: etcd or the Kubernetes servers are unavailable"
 	@$(MAKE) --no-print-directory .tools/.proxies || echo "NOT TESTED behind nginx and HAProxy, which are unavailable"
@@ -220,33 +221,33 @@ ifndef GATE
 endif
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(PYTEST_IN_TURN) $(ONLY_GATE) tests/deploy
 
-kafka-check: $(VENV)/.installed-dev .kafka/.installed $(call UNLESS_GATE,.kafka/programs/.installed .kafka/avro/.installed) .kafka/kcat/.installed ## test the Kafka gateway with Kafka's tools, Connect, kcat and other clients (requires Java 17 and Maven; Go and Node.js optional)
+kafka: $(VENV)/.installed-dev .kafka/.installed $(call UNLESS_GATE,.kafka/programs/.installed .kafka/avro/.installed) .kafka/kcat/.installed ## test the Kafka gateway with Kafka's tools, Connect, kcat and other clients (requires Java 17 and Maven; Go and Node.js optional)
 	@for kit in $(call UNLESS_GATE,go node python older); do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
 		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries are unavailable"; done
 	KAFKA_JARS='$(CURDIR)/.kafka' $(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/kafka/test_programs.py tests/integration/kafka/test_older_clients.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/test_racks.py::test_the_java_client_reads_in_its_rack tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
 
-go-check: $(VENV)/.installed-dev .tools/go/.staticcheck ## check the Go client: vet, staticcheck, integration tests with the race detector, and GO_KILLS=n kills alongside the SDK
+go: $(VENV)/.installed-dev .tools/go/.staticcheck ## check the Go client: vet, staticcheck, integration tests with the race detector, and GO_KILLS=n kills alongside the SDK
 	@wrong=$$(gofmt -l client/go bench/go); [ -z "$$wrong" ] || { echo "gofmt would change $$wrong" >&2; exit 1; }
 	cd client/go && go vet -race ./... && GOFLAGS=-race '$(CURDIR)/.tools/go/staticcheck' ./...
 	GO_CHECK=1 GO_KILLS=$(GO_KILLS) $(BIN)/python -m pytest --quiet $(call TIMED) -rP --numprocesses 2 --dist loadfile $(ONLY_GATE) tests/integration/go $(PYTEST_ARGS)
 
-mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## compare the MQTT gateway with Mosquitto; test Mosquitto's clients and bridges, and MQTT.js
+mqtt: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## compare the MQTT gateway with Mosquitto; test Mosquitto's clients and bridges, and MQTT.js
 	@if $(MAKE) --no-print-directory .mqtt/node/.installed; then export MQTT_JS='$(CURDIR)/.mqtt/node/node_modules'; \
 		else echo "NOT TESTED with MQTT.js, which is unavailable"; fi; \
 	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(PYTEST_IN_TURN) $(ONLY_GATE) \
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
 
-django-check: $(VENV)/.installed-databases .tools/postgresql/.installed $(call UNLESS_GATE,.tools/mysql/.installed) ## test Django and SQLAlchemy on PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
-ifdef GATE # these files need a separate process, so `stale-check` skips them
+django: $(VENV)/.installed-databases .tools/postgresql/.installed $(call UNLESS_GATE,.tools/mysql/.installed) ## test Django and SQLAlchemy on PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
+ifdef GATE # these files need a separate process, so `stale` skips them
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' $(BIN)/python -m pytest -qq --collect-only tests/integration/databases
 endif
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/databases $(PYTEST_ARGS)
 
-celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
-celery-check: .venv-celery-NEWEST/.ready .tools/redis/.installed ## check that the latest Celery behaves as it does on Redis
+celery: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
+celery: .venv-celery-NEWEST/.ready .tools/redis/.installed ## check that the latest Celery behaves as it does on Redis
 	.venv-celery-NEWEST/bin/python -m pytest --quiet $(call TIMED) $(ONLY_GATE) tests/integration/celery/test_like_redis.py $(PYTEST_ARGS)
 
-console-check: $(VENV)/.installed-dev chromium ## test the console in a browser, and server-sent event libraries; SHOTS=directory saves screenshots
+console: $(VENV)/.installed-dev chromium ## test the console in a browser, and server-sent event libraries; SHOTS=directory saves screenshots
 	@if [ -z '$(GATE)' ] && $(MAKE) --no-print-directory .tools/sse/.installed; then export SSE_LIBRARIES='$(CURDIR)/.tools/sse'; \
 		elif [ -z '$(GATE)' ]; then echo "NOT TESTED with server-sent event libraries, which are unavailable"; fi; \
 	if [ -z '$(GATE)' ] && $(MAKE) --no-print-directory .tools/oidc/.installed; then export OIDC_PROVIDER='$(CURDIR)/.tools/oidc'; \
@@ -257,23 +258,23 @@ console-check: $(VENV)/.installed-dev chromium ## test the console in a browser,
 
 ##@ Only in `.ci/run full`
 
-planted-bugs: $(VENV)/.installed-dev ## check that the simulations find every planted bug
+planted: $(VENV)/.installed-dev ## check that the simulations find every planted bug
 	$(PYTEST) -m planted $(PYTEST_ARGS)
 
-test-python: $(VENV)/.installed-test ## run interpreter-dependent tests: PYTHON=python3.13 VENV=.venv-3.13
+pythons: $(VENV)/.installed-test ## run interpreter-dependent tests: PYTHON=python3.13 VENV=.venv-3.13
 	$(PYTEST) -m 'interpreter and not portable and not simulated and not planted and not foreign' $(PYTEST_ARGS)
 
-check-systems: $(VENV)/.installed-dev ## run type checks and simulations for macOS and Windows
+systems: $(VENV)/.installed-dev ## run type checks and simulations for macOS and Windows
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent client/src
 	$(PYTEST_IN_TURN) tests/integration/systems $(PYTEST_ARGS)
 
-systemd-check: $(VENV)/.installed-dev .tools/machine/.installed ## test the systemd recipes in containers, with reboots, faults and an upgrade (requires root)
+systemd: $(VENV)/.installed-dev .tools/machine/.installed ## test the systemd recipes in containers, with reboots, faults and an upgrade (requires root)
 	MACHINE_IMAGE='$(CURDIR)/.tools/machine' $(PYTEST_IN_TURN) -rP tests/machines $(PYTEST_ARGS)
 
-connectors: .kafka/.installed .kafka/connectors/debezium/.installed .kafka/connectors/iceberg/.installed .tools/postgresql/.installed
+connector-tools: .kafka/.installed .kafka/connectors/debezium/.installed .kafka/connectors/iceberg/.installed .tools/postgresql/.installed
 
-connectors-check: $(VENV)/.installed-dev connectors ## test the Debezium and Iceberg sink recipes with fault injection (requires Java 17, Maven and curl)
+connectors: $(VENV)/.installed-dev connector-tools ## test the Debezium and Iceberg sink recipes with fault injection (requires Java 17, Maven and curl)
 	KAFKA_JARS='$(CURDIR)/.kafka' KAFKA_CONNECTORS='$(CURDIR)/.kafka/connectors' POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' \
 		$(PYTEST_IN_TURN) tests/integration/kafka/test_connectors.py $(PYTEST_ARGS)
 
@@ -286,11 +287,11 @@ agents-check: .venv-agents/.ready ## test the LangGraph and OpenAI Agents SDK re
 airflow-check: $(VENV)/.installed-dev .venv-airflow/.ready ## test the Airflow recipe by running a DAG with CeleryExecutor
 	$(PYTEST_IN_TURN) tests/integration/celery/test_airflow.py $(PYTEST_ARGS)
 
-old-celery-check: .venv-celery-OLDEST/.ready ## test the oldest supported Celery release
+old-celery: .venv-celery-OLDEST/.ready ## test the oldest supported Celery release
 	.venv-celery-OLDEST/bin/python -m pytest --quiet $(call TIMED) $(SIDE_BY_SIDE) tests/integration/celery -k 'not judge' $(PYTEST_ARGS)
 
 # On Alpine and older macOS, `all` omits `kafka`: see deploy/hooks.py. pysyncobj has no wheel, but is pure Python.
-wheel-check: .tools/uv/.installed ## check that dependencies have wheels for every platform, on the oldest and newest Python
+dependencies-check: .tools/uv/.installed ## check that dependencies have wheels for every platform, on the oldest and newest Python
 	@set -e; for version in 3.11 3.15; do \
 		for system in $(foreach cpu,x86_64 aarch64,$(cpu)-manylinux_2_28 $(cpu)-unknown-linux-musl $(cpu)-apple-darwin $(cpu)-apple-darwin@13.0) x86_64-pc-windows-msvc; do \
 			case $$system in *musl|*@*) extras=backup,broker,cli,http,mqtt,schemas,tracing;; *) extras=all;; esac; \
@@ -299,7 +300,7 @@ wheel-check: .tools/uv/.installed ## check that dependencies have wheels for eve
 				--python-platform $${system%@*} --only-binary :all: --no-binary pysyncobj,millpond >/dev/null || { echo "on $$system" >&2; exit 1; }; \
 		done; echo "wheels are available for Python $$version"; done
 
-installations-check: wheel-check ## smoke-test the oldest dependencies with uv, and a git installation with uvx
+installations: dependencies-check ## smoke-test the oldest dependencies with uv, and a git installation with uvx
 	@$(IN_A_NEW_PLACE); \
 	try lowest; $(UV) venv --python "$$python" venv; \
 	$(UV) pip install --python venv --resolution lowest-direct --requirements '$(CURDIR)/pyproject.toml' --extra all --extra test; \
@@ -392,33 +393,21 @@ wine-check: $(VENV)/.installed-dev .wine/.installed ## test the SDK and CLI on W
 
 ##@ Benchmarks
 
-bench: $(VENV)/.installed-dev ## run the benchmarks and write bench.json
-	$(BIN)/python -m bench --json bench.json
+# What a benchmark needs besides millpond, and how it starts if it is not a module of its name.
+BENCH_TOOLS_kafka := .kafka/.installed
+BENCH_TOOLS_tasks := .peers/.servers
+BENCH_TOOLS_steps := .tools/postgresql/.installed .peers/temporal/.installed
+BENCH_TOOLS_streams := .tools/postgresql/.installed
+BENCH_PACKAGES_tasks := 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
+BENCH_PACKAGES_steps := 'dbos>=3.9,<4' 'temporalio>=1.10,<2'
+BENCH_PACKAGES_streams := 'dbos>=3.9,<4'
+BENCH_COMMAND_ := bench --json bench.json
+BENCH_COMMAND_kafka := bench kafka
 
-bench-kafka: $(VENV)/.installed-dev .kafka/.installed ## compare consumer group throughput with Kafka (requires Java 17 and Maven)
-	$(BIN)/python -m bench kafka
-
-bench-go: $(VENV)/.installed-dev ## compare the Go client, the SDK, and franz-go through the Kafka gateway
-	$(BIN)/python -m bench.go_client
-
-bench-queues: ## run only the three-node work queue benchmarks from `make compare`
-	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--setting "3 nodes" --works jobs handle-200 --systems millpond NATS Redis RabbitMQ'
-
-bench-cloud: $(VENV)/.installed-dev ## benchmark sends under the cloud profile: slow disk, broker kill, replays, noisy neighbor; BENCH_ARGS=--help
-	$(BIN)/python -m bench.cloud $(BENCH_ARGS)
-
-bench-tasks: $(VENV)/.installed-dev ## compare tasks with Celery and Dramatiq, and measure memory for a million results (6 minutes); CLOUD=1 adds 2 ms per sync; BENCH_ARGS=--help
-	-@$(MAKE) --no-print-directory .peers/.servers
-	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'pika>=1.3,<2' 'dramatiq>=2,<3'
-	PATH="$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.tasks $(ON_CLOUD) $(BENCH_ARGS)
-
-bench-steps: $(VENV)/.installed-dev .tools/postgresql/.installed .peers/temporal/.installed ## compare steps with DBOS and Temporal; benchmark long and sleeping jobs; BENCH_ARGS=--help
-	$(BIN)/python $(PIP_INSTALL) 'dbos>=3.9,<4' 'temporalio>=1.10,<2'
-	PATH="$$PATH:$(CURDIR)/.tools/postgresql/bin:$(CURDIR)/.peers/temporal/bin" $(BIN)/python -m bench.steps $(BENCH_ARGS)
-
-bench-streams: $(VENV)/.installed-dev .tools/postgresql/.installed ## measure job output latency, and compare concurrent streams with DBOS; BENCH_ARGS=--help
-	$(BIN)/python $(PIP_INSTALL) 'dbos>=3.9,<4'
-	PATH="$$PATH:$(CURDIR)/.tools/postgresql/bin" $(BIN)/python -m bench.streams $(BENCH_ARGS)
+bench: $(VENV)/.installed-dev $(BENCH_TOOLS_$(BENCH)) ## write bench.json, or run one benchmark with its peers: BENCH=tasks, steps, streams, kafka, go_client or cloud; BENCH_ARGS=--help
+	$(if $(BENCH_PACKAGES_$(BENCH)),$(BIN)/python $(PIP_INSTALL) $(BENCH_PACKAGES_$(BENCH)))
+	PATH="$$PATH:$(CURDIR)/.peers/conda/bin:$(CURDIR)/.peers/temporal/bin:$(CURDIR)/.tools/postgresql/bin" \
+		$(BIN)/python -m $(or $(BENCH_COMMAND_$(BENCH)),bench.$(BENCH)) $(BENCH_ARGS)
 
 failover: $(VENV)/.installed-dev ## SIGKILL a leader KILLS=n times, measure failover time, and check for lost records
 	$(BIN)/python -m bench.failover --kills $(KILLS)

@@ -48,7 +48,7 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager kubectl
 	@mkdir -p .tools/bin && ln -sf ../locust/bin/locust .tools/bin/locust
 	@touch $@
 
-# A Debian root filesystem for `make systemd-check`, plus wheels, since the container has no network.
+# A Debian root filesystem for `make systemd`, plus wheels, since the container has no network.
 MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-server,openssh-client,sudo,procps
 .tools/machine/.system:
 	@[ "$$(id -u)" -eq 0 ] || { echo "systemd containers require root" >&2; exit 1; }

@@ -48,17 +48,17 @@ part_proofs() { make proofs WORKERS=3; } # three clusters saturate two cores; a 
 
 part_demo() { make demo; }
 
-part_install() { make install-check; }
+part_wheel() { make wheel; }
 
 part_docs() { make docs proto-check; }
 
-part_stale() { make stale-check; }
+part_stale() { make stale; }
 
-part_celery() { make celery-check; }
+part_celery() { make celery; }
 
-part_deploy() {
+part_deploy_files() {
     if make .tools/.installed; then
-        make deploy-check
+        make deploy-files
     else
         not_tested "the Helm chart and alerts: helm or promtool is unavailable"
     fi
@@ -82,13 +82,13 @@ part_kafka() {
             return
         fi
         [ "$status" -eq 0 ] || return "$status"
-        make kafka-check
+        make kafka
     fi
 }
 
 part_go() {
     if command -v go >/dev/null && go -C client/go list -m >/dev/null; then
-        make go-check
+        make go
     else
         not_tested "the Go client: the Go version in client/go/go.mod is unavailable"
     fi
@@ -96,7 +96,7 @@ part_go() {
 
 part_mqtt() {
     if make .mqtt/mosquitto/.installed; then
-        make mqtt-check
+        make mqtt
     else
         not_tested "with Mosquitto, its clients or MQTT.js: Mosquitto is unavailable"
     fi
@@ -107,7 +107,7 @@ part_django() {
     local servers=(.tools/postgresql/.installed)
     [ -n "${GATE:-}" ] || servers+=(.tools/mysql/.installed)
     if make "${servers[@]}"; then
-        make django-check
+        make django
     else
         not_tested "with Django and SQLAlchemy: PostgreSQL or MySQL is unavailable"
     fi
@@ -115,7 +115,7 @@ part_django() {
 
 part_console() {
     if make chromium; then
-        make console-check
+        make console
     else
         not_tested "the console: Chromium is unavailable"
     fi
@@ -141,9 +141,9 @@ part_pythons() {
     make_with_python "$OLDEST_PYTHON" steps-check
     for version in "${BETWEEN_PYTHONS[@]}"; do
         make_with_python "$version" steps-check
-        make_with_python "$version" test-python WORKERS=0 PYTEST_ARGS="$few ${PYTEST_ARGS:-}"
+        make_with_python "$version" pythons WORKERS=0 PYTEST_ARGS="$few ${PYTEST_ARGS:-}"
     done
-    make_with_python "$NEWEST_PYTHON" test-python
+    make_with_python "$NEWEST_PYTHON" pythons
 }
 
 # --- only in the full run -----------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ part_containers() {
         fi
     fi
     command -v docker-compose >/dev/null || not_tested "with Compose 1.29, which is not installed here"
-    make containers-check
+    make containers
 }
 
 # Use the cluster in TEST_KUBECONFIG, or create one with a local script if available. KUBECONFIG is ignored.
@@ -186,7 +186,7 @@ part_kubernetes() {
     elif ! has_docker; then
         not_tested "on a real kubelet: Docker is required to build the images"
     elif [ -n "${TEST_KUBECONFIG:-}" ]; then
-        make kubernetes-check
+        make kubernetes
     else
         check_on_own_kubernetes "$maker"
     fi
@@ -196,15 +196,15 @@ part_kubernetes() {
 check_on_own_kubernetes() {
     "$1" run true 2>/dev/null || trap "${1@Q} down" EXIT # leave an already running cluster up: it is not ours
     if "$1" up; then
-        TEST_LOAD_IMAGES="${1@Q} load" "$1" run sh -c 'TEST_KUBECONFIG=$KUBECONFIG make kubernetes-check'
+        TEST_LOAD_IMAGES="${1@Q} load" "$1" run sh -c 'TEST_KUBECONFIG=$KUBECONFIG make kubernetes'
     else
         not_tested "on a real kubelet: this machine cannot start one"
     fi
 }
 
-part_planted_bugs() { nice -n 19 make planted-bugs WORKERS=2; }
+part_planted() { nice -n 19 make planted WORKERS=2; }
 
-part_systems() { make check-systems; }
+part_systems() { make systems; }
 
 part_systemd() {
     if ! make .tools/machine/.installed; then
@@ -212,7 +212,7 @@ part_systemd() {
     elif ! unshare --mount --net --pid --cgroup --fork true; then
         not_tested "under a real systemd: this machine does not allow container namespaces"
     else
-        make systemd-check
+        make systemd
     fi
 }
 
@@ -225,7 +225,7 @@ part_applications() {
     make wagtail-check ${python:+PYTHON="$python"}
 }
 
-part_old_celery() { make old-celery-check; }
+part_old_celery() { make old-celery; }
 
 part_connectors() {
     local program
@@ -235,8 +235,8 @@ part_connectors() {
             return
         fi
     done
-    if timeout --foreground 600 make connectors; then
-        make connectors-check
+    if timeout --foreground 600 make connector-tools; then
+        make connectors
     else
         not_tested "with Debezium and the Iceberg sink: a connector, Kafka Connect or PostgreSQL is unavailable"
     fi
@@ -244,7 +244,7 @@ part_connectors() {
 
 part_libraries() { make protobuf-check grpc-check pydantic-check; }
 
-part_installations() { make installations-check; }
+part_installations() { make installations; }
 
 part_release() {
     has_docker || not_tested "the release image: Docker is unavailable"
@@ -260,7 +260,7 @@ part_new_django() {
     elif ! make .tools/postgresql/.installed .tools/mysql/.installed; then
         not_tested "with Django 6: PostgreSQL or MySQL is unavailable"
     else
-        make django-check PYTHON="$python" VENV=.venv-3.12 PYTEST_ARGS="-k 'not sqlalchemy' ${PYTEST_ARGS:-}"
+        make django PYTHON="$python" VENV=.venv-3.12 PYTEST_ARGS="-k 'not sqlalchemy' ${PYTEST_ARGS:-}"
     fi
 }
 

@@ -1,4 +1,4 @@
-"""Three brokers under the cloud profile, as ratios within one run: `make bench-cloud`.
+"""Three brokers under the cloud profile, as ratios within one run: `make bench BENCH=cloud`.
 
 The exit status is 1 if a figure misses its bar.
 """

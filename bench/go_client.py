@@ -1,5 +1,6 @@
-"""The Go client beside the Python SDK, and beside franz-go through the Kafka gateway: `make bench-go`.
+"""The Go client beside the Python SDK, and beside franz-go through the Kafka gateway.
 
+Run it with `make bench BENCH=go_client`.
 The clients take turns on one broker. Each reads, and works on, the records that it has written.
 """
 

@@ -1,4 +1,4 @@
-"""What a consumer group reads and commits, beside Kafka's: `make bench-kafka` installs what this needs.
+"""What a consumer group reads and commits, beside Kafka's: `make bench BENCH=kafka` installs what this needs.
 
 One broker each, with the same records, and one consumer after the other in this process. Kafka's is
 confluent-kafka, whose fetching and decoding are in C.

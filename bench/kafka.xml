@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The published jars of a Kafka broker, for `make bench-kafka`, and of its tools and Kafka Connect, which the tests of
+<!-- The published jars of a Kafka broker, for `make bench BENCH=kafka`, and of its tools and Kafka Connect, which the tests of
      the Kafka gateway let work. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>

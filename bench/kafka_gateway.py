@@ -1,6 +1,6 @@
 """Section `kafka-gateway`: one client of Kafka's writes and reads, through a gateway and with Kafka itself.
 
-`.kafka` has the jars of Kafka: `make bench-kafka` puts them there. Without them only the gateway is measured.
+`make bench BENCH=kafka` puts Kafka's jars in `.kafka`. Without them only the gateway is measured.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ def postgresql(directory: Path) -> Iterator[str]:
 @asynccontextmanager
 async def dbos(directory: Path) -> AsyncIterator[RunJob]:
     """Its workflows start in the caller's process, without a queue, which is its quickest way."""
-    from dbos import DBOS  # noqa: PLC0415 - `make bench-steps` installs it
+    from dbos import DBOS  # noqa: PLC0415 - `make bench BENCH=steps` installs it
 
     with postgresql(directory) as url:
         DBOS(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
@@ -112,7 +112,7 @@ async def dbos(directory: Path) -> AsyncIterator[RunJob]:
 @asynccontextmanager
 async def temporal(directory: Path) -> AsyncIterator[RunJob]:
     """The server of its command line, on an SQLite file. A step is an activity."""
-    from temporalio import activity, workflow  # noqa: PLC0415 - `make bench-steps` installs it
+    from temporalio import activity, workflow  # noqa: PLC0415 - `make bench BENCH=steps` installs it
     from temporalio.client import Client  # noqa: PLC0415 - as above
     from temporalio.worker import UnsandboxedWorkflowRunner, Worker  # noqa: PLC0415 - as above
 

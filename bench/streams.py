@@ -144,7 +144,7 @@ def millpond_streams(_directory: Path) -> Iterator[Stream]:
 
 def work_for_dbos(is_ready: Any, url: str) -> None:
     """Its items are written from a step, which is its quickest way."""
-    from dbos import DBOS  # noqa: PLC0415 - `make bench-streams` installs it
+    from dbos import DBOS  # noqa: PLC0415 - `make bench BENCH=streams` installs it
 
     DBOS(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
 

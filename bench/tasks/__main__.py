@@ -1,4 +1,4 @@
-"""`millpond.tasks` beside Celery and Dramatiq: `make bench-tasks`, or `python -m bench.tasks`.
+"""`millpond.tasks` beside Celery and Dramatiq: `make bench BENCH=tasks`, or `python -m bench.tasks`.
 
 The systems take turns at each work, round by round. The tables have the medians of the rounds, in
 Markdown for docs/about/benchmarks.md. Systems that are not installed are skipped, and named.

@@ -81,7 +81,7 @@ def start(contender: Contender, directory: Path, stack: ExitStack, sync_ms: floa
     try:
         version = metadata.version(contender.framework)
     except metadata.PackageNotFoundError:
-        raise Skipped(f"{contender.framework} is not installed: make bench-tasks installs it") from None
+        raise Skipped(f"{contender.framework} is not installed: make bench BENCH=tasks installs it") from None
     servers, before = Servers(directory, stack), processes.children(os.getpid())
     with slowed(Path(tempfile.mkdtemp(dir=directory)), sync_ms) as disk:
         environment = contender.serve(servers)

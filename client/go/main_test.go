@@ -15,7 +15,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// `make go-check` starts brokers, names them in MILLPOND_BOOTSTRAP, and sets this to a Python with the SDK.
+// `make go` starts brokers, names them in MILLPOND_BOOTSTRAP, and sets this to a Python with the SDK.
 var pythonPath = os.Getenv("MILLPOND_TEST_PYTHON")
 
 func TestMain(m *testing.M) {
@@ -36,7 +36,7 @@ type scene struct {
 
 func newScene(t *testing.T, topic Topic) *scene {
 	if pythonPath == "" {
-		t.Skip("needs brokers: run `make go-check`")
+		t.Skip("needs brokers: run `make go`")
 	}
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute) // it only ends a test that hangs

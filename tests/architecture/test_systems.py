@@ -1,6 +1,6 @@
 """What differs between Linux, macOS and Windows lives in one module each of client, broker and gateways.
 
-mypy finds the names that a system lacks (`make check-systems`). This also finds what it cannot: asking for
+mypy finds the names that a system lacks (`make systems`). This also finds what it cannot: asking for
 the system, probing for a name, and calls that exist everywhere but do not do the same.
 """
 

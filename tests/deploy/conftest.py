@@ -1,4 +1,4 @@
-"""Helm, Prometheus and proxies judge what `deploy/` has for them: `make deploy-check`."""
+"""Helm, Prometheus and proxies judge what `deploy/` has for them: `make deploy-files`."""
 
 import shutil
 from collections.abc import Iterator
@@ -13,6 +13,6 @@ pytestmark = pytest.mark.foreign
 @pytest.fixture(scope="session")
 def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
     if not all(map(shutil.which, PROGRAMS)):
-        pytest.skip(f"needs {', '.join(PROGRAMS)}: make deploy-check")
+        pytest.skip(f"needs {', '.join(PROGRAMS)}: make deploy-files")
     with control_plane(tmp_path_factory.mktemp("kubernetes")) as made:
         yield made

@@ -106,7 +106,7 @@ PLATFORM["gateway"] |= {
     "ingress": {"enabled": True, "host": "log.example", "className": "c", "tlsSecretName": "public"},
 }
 
-pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="no helm: make deploy-check")
+pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="no helm: make deploy-files")
 
 
 def helm(tmp_path: Path, values: dict[str, Any], release: str = "log") -> subprocess.CompletedProcess[str]:

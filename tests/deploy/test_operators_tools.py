@@ -19,7 +19,7 @@ from tests.support.waiting import WAIT_SECONDS, block_until
 
 
 def needs(program: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(shutil.which(program) is None, reason=f"needs {program}: make deploy-check")
+    return pytest.mark.skipif(shutil.which(program) is None, reason=f"needs {program}: make deploy-files")
 
 
 def ask_prometheus(port: int, path: str) -> dict:

@@ -24,7 +24,7 @@ WARNING = "keep being cut"
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("nginx") and shutil.which("haproxy")),
-    reason="needs nginx and HAProxy: make deploy-check",
+    reason="needs nginx and HAProxy: make deploy-files",
 )
 
 

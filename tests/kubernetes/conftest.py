@@ -1,4 +1,4 @@
-"""The chart and the manual's recipes on a real kubelet: `make kubernetes-check`."""
+"""The chart and the manual's recipes on a real kubelet: `make kubernetes`."""
 
 import os
 import shutil
@@ -17,7 +17,7 @@ def namespace(tmp_path: Path) -> Iterator[Namespace]:
     """A new namespace in the cluster of TEST_KUBECONFIG. KUBECONFIG is ignored: it may lead to production."""
     config = os.environ.get("TEST_KUBECONFIG")
     if not config:
-        pytest.skip("needs a cluster in TEST_KUBECONFIG: make kubernetes-check")
+        pytest.skip("needs a cluster in TEST_KUBECONFIG: make kubernetes")
     assert os.environ.get("TEST_LOAD_IMAGES"), "set TEST_LOAD_IMAGES too: see docs/internals/contributing.md"
     missing = [each for each in ("docker", "helm", "kubectl", "openssl") if not shutil.which(each)]
     assert not missing, f"needs {', '.join(missing)}"

@@ -1,4 +1,4 @@
-"""The manual's recipes for machines, under a real systemd: `make systemd-check`."""
+"""The manual's recipes for machines, under a real systemd: `make systemd`."""
 
 import pytest
 

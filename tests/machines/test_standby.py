@@ -10,7 +10,7 @@ from tests.support.recipes import recipe
 from tests.support.waiting import block_until
 
 pytestmark = [
-    pytest.mark.skipif(not IMAGE.exists(), reason="needs a machine's image and root: make systemd-check"),
+    pytest.mark.skipif(not IMAGE.exists(), reason="needs a machine's image and root: make systemd"),
     pytest.mark.timeout(1800),
 ]
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.foreign
 
 SOLO = "--pool=solo", "--without-mingle", "--without-gossip"
 WITH_REDIS = [
-    pytest.mark.skipif("REDIS_SERVER" not in os.environ, reason="make celery-check has a Redis"),
+    pytest.mark.skipif("REDIS_SERVER" not in os.environ, reason="make celery has a Redis"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::ResourceWarning"),  # of its client
 ]
 

@@ -1,4 +1,4 @@
-"""The manual's Keycloak recipe, against a fresh Keycloak, which `make console-check` installs."""
+"""The manual's Keycloak recipe, against a fresh Keycloak, which `make console` installs."""
 
 import os
 import shutil
@@ -29,7 +29,7 @@ def double(number: int) -> int:
 """
 
 pytestmark = [
-    pytest.mark.skipif(not INSTALLED, reason="`make console-check` installs Keycloak"),
+    pytest.mark.skipif(not INSTALLED, reason="`make console` installs Keycloak"),
     pytest.mark.timeout(3 * START_SECONDS),
 ]
 

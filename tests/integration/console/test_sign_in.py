@@ -1,4 +1,4 @@
-"""Signing in at a real identity provider: oidc-provider, which `make console-check` installs."""
+"""Signing in at a real identity provider: oidc-provider, which `make console` installs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECRET = "a secret: with+signs/%"
 ANN = "corp:ann@example.com"
 JWT = re.compile(r"eyJ[\w-]+\.[\w-]+\.")
 
-pytestmark = pytest.mark.skipif(not INSTALLED, reason="`make console-check` installs oidc-provider")
+pytestmark = pytest.mark.skipif(not INSTALLED, reason="`make console` installs oidc-provider")
 
 
 @pytest.fixture(scope="module")

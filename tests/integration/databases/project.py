@@ -14,7 +14,7 @@ from millpond._local.ports import free_ports
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 if "POSTGRES_BIN" not in os.environ:
-    pytest.skip("it needs PostgreSQL, and a process of its own: make django-check", allow_module_level=True)
+    pytest.skip("it needs PostgreSQL, and a process of its own: make django", allow_module_level=True)
 
 ROOT = Path(__file__).parents[3]
 PORT = free_ports(1)[0]

@@ -1,6 +1,6 @@
 """The usual libraries for server-sent events read topics and a job's output through restarts of the gateway.
 
-`make console-check` installs them, and names their folder in `SSE_LIBRARIES`.
+`make console` installs them, and names their folder in `SSE_LIBRARIES`.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ from tests.support.waiting import block_until
 
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif(
-        "SSE_LIBRARIES" not in os.environ, reason="they are not installed: make console-check"
-    ),
+    pytest.mark.skipif("SSE_LIBRARIES" not in os.environ, reason="they are not installed: make console"),
 ]
 
 BUILT: Final = Path(os.environ.get("SSE_LIBRARIES", ""))

@@ -1,4 +1,4 @@
-"""The Go client against real brokers. Only `make go-check` runs these tests, so the others need no Go."""
+"""The Go client against real brokers. Only `make go` runs these tests, so the others need no Go."""
 
 import os
 
@@ -10,4 +10,4 @@ pytestmark = pytest.mark.foreign
 @pytest.fixture(autouse=True)
 def _only_with_go():
     if not os.environ.get("GO_CHECK"):
-        pytest.skip("`make go-check` runs it")
+        pytest.skip("`make go` runs it")

@@ -67,7 +67,7 @@ def real_kafka() -> Iterator[str]:
         with kafka("offsets.topic.num.partitions=1", "transaction.state.log.num.partitions=1") as address:
             yield address
     else:
-        pytest.skip("Kafka is not installed: make kafka-check")
+        pytest.skip("Kafka is not installed: make kafka")
 
 
 def wait_for_gateways(address: str, wanted: set[str], gone: frozenset[str] = frozenset()) -> None:

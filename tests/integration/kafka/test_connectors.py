@@ -1,4 +1,4 @@
-"""The manual's recipes for Debezium and Iceberg's sink, through faults: `make connectors-check`."""
+"""The manual's recipes for Debezium and Iceberg's sink, through faults: `make connectors`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.awake import awake
 PLUGINS = os.environ.get("KAFKA_CONNECTORS")
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif(PLUGINS is None, reason="the connectors are not installed: make connectors-check"),
+    pytest.mark.skipif(PLUGINS is None, reason="the connectors are not installed: make connectors"),
     pytest.mark.timeout(900),
 ]
 

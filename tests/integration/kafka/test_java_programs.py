@@ -1,4 +1,4 @@
-"""Flink and Kafka Streams, exactly once through faults: `make kafka-check` installs and runs them."""
+"""Flink and Kafka Streams, exactly once through faults: `make kafka` installs and runs them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.awake import awake
 JARS = os.environ.get("KAFKA_JARS")
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif(JARS is None, reason="Flink and Streams are not installed: make kafka-check"),
+    pytest.mark.skipif(JARS is None, reason="Flink and Streams are not installed: make kafka"),
 ]
 
 PROGRAMS = Path(__file__).with_name("programs") / "java"

@@ -1,4 +1,4 @@
-"""The manual's steps for moving here from Kafka, with a real Kafka and MirrorMaker 2: `make kafka-check`."""
+"""The manual's steps for moving here from Kafka, with a real Kafka and MirrorMaker 2: `make kafka`."""
 
 import re
 import subprocess

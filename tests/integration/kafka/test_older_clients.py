@@ -1,6 +1,6 @@
 """The previous major version of each client administers a topic, writes to it, and reads it in a group.
 
-`make kafka-check` installs them. sarama and kafka-go have had only one major version.
+`make kafka` installs them. sarama and kafka-go have had only one major version.
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ import pytest
 
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif(
-        "KAFKA_JARS" not in os.environ, reason="the clients are not installed: make kafka-check"
-    ),
+    pytest.mark.skipif("KAFKA_JARS" not in os.environ, reason="the clients are not installed: make kafka"),
 ]
 
 BUILT: Final = Path(os.environ.get("KAFKA_JARS", ""))

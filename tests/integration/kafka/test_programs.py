@@ -1,6 +1,6 @@
 """Programs on other clients of Kafka do their job through a gateway's restart and a killed broker.
 
-`make kafka-check` builds those in `programs/`. Each reads one topic in a group and writes to a topic of its
+`make kafka` builds those in `programs/`. Each reads one topic in a group and writes to a topic of its
 own; the stream processors add a count by key. All run at once through the same faults, and each test judges
 what one of them wrote. `PROGRAMS=sarama,faust` runs only those whose names begin so.
 Faust has no run with exactly-once, since it writes its output outside its transactions, on Kafka too.
@@ -29,7 +29,7 @@ BUILT: Final = Path(os.environ.get("KAFKA_JARS", ""))
 SOURCES: Final = Path(__file__).with_name("programs")
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif("KAFKA_JARS" not in os.environ, reason="the programs are not built: make kafka-check"),
+    pytest.mark.skipif("KAFKA_JARS" not in os.environ, reason="the programs are not built: make kafka"),
     pytest.mark.timeout(600),
 ]
 

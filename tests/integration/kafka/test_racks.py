@@ -115,7 +115,7 @@ def test_librdkafka_with_a_rack_resets_an_offset_that_is_out_of_range(zones):
 
 
 @pytest.mark.foreign
-@pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka-check")
+@pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka")
 def test_the_java_client_reads_in_its_rack(zones, tmp_path):
     printed = tmp_path / "printed"
     command = (*JAVA, "org.apache.kafka.tools.consumer.ConsoleConsumer", "--topic", "orders")

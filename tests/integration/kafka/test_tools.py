@@ -1,4 +1,4 @@
-"""Kafka's own tools, Kafka Connect, and kcat at work: `make kafka-check` installs and runs them."""
+"""Kafka's own tools, Kafka Connect, and kcat at work: `make kafka` installs and runs them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.awake import awake
 
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka-check"),
+    pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka"),
 ]
 
 TOOL_SECONDS: Final = 60

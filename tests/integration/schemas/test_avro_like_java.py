@@ -1,4 +1,4 @@
-"""Avro for Java and the broker judge the same random schemas, changes and values: `make kafka-check`."""
+"""Avro for Java and the broker judge the same random schemas, changes and values: `make kafka`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.avro import Generator
 JARS = os.environ.get("KAFKA_JARS")
 pytestmark = [
     pytest.mark.foreign,
-    pytest.mark.skipif(JARS is None, reason="Avro for Java is not installed: make kafka-check"),
+    pytest.mark.skipif(JARS is None, reason="Avro for Java is not installed: make kafka"),
 ]
 
 JAVA = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-Xmx128m")

@@ -1,4 +1,4 @@
-"""macOS and Windows, as far as they can be imitated here: `make check-systems`."""
+"""macOS and Windows, as far as they can be imitated here: `make systems`."""
 
 import pytest
 

@@ -76,11 +76,11 @@ def test_the_full_run_has_all_parts_whole_and_ends_with_what_was_not_tested(run)
     done, made = run("full")
     assert done.returncode == 0, done.stdout + done.stderr
     wanted = {"test", "release"} | targets_under("The other parts") | targets_under("Only in")
-    prerequisites = {"wheel-check"}
+    prerequisites = {"dependencies-check"}
     assert made | prerequisites >= wanted
     assert "GATE=1" not in done.stdout
     summary = done.stdout.rpartition("CPU\n")[2]
-    assert "NOT TESTED by mqtt-check" in summary
+    assert "NOT TESTED by mqtt" in summary
     assert "NOT TESTED in containers" in summary
     assert "NOT TESTED on Python 3.14" in summary
 
@@ -88,9 +88,9 @@ def test_the_full_run_has_all_parts_whole_and_ends_with_what_was_not_tested(run)
 def test_the_chart_is_tested_only_in_a_cluster_that_is_named_for_it(run, tmp_path):
     (tmp_path / "bin/docker").write_text("#!/bin/sh\n")
     done, made = run("kubernetes", KUBECONFIG="production")
-    assert "kubernetes-check" not in made
+    assert "kubernetes" not in made
     assert "NOT TESTED on a real kubelet" in done.stdout.rpartition("CPU\n")[2]
-    assert "kubernetes-check" in run("kubernetes", TEST_KUBECONFIG="trial")[1]
+    assert "kubernetes" in run("kubernetes", TEST_KUBECONFIG="trial")[1]
 
 
 def test_the_tests_of_steps_run_on_each_supported_python(run):
@@ -103,25 +103,23 @@ def test_the_tests_of_steps_run_on_each_supported_python(run):
 
 def test_only_the_parts_that_are_named_run(run):
     done, made = run("demo", "celery")
-    assert (done.returncode, made) == (0, {"demo", "celery-check"})
+    assert (done.returncode, made) == (0, {"demo", "celery"})
 
 
-@pytest.mark.parametrize(
-    ("target", "part"), [("proofs", "proofs"), ("simulations", "simulations"), ("deploy-check", "deploy")]
-)
-def test_a_failure_counts_wherever_its_part_runs_and_the_other_parts_go_on(run, target, part):
-    done, made = run("proofs", "simulations", "deploy", "mqtt", "celery", failing=target)
+@pytest.mark.parametrize("part", ["proofs", "simulations", "deploy-files"])
+def test_a_failure_counts_wherever_its_part_runs_and_the_other_parts_go_on(run, part):
+    done, made = run("proofs", "simulations", "deploy-files", "mqtt", "celery", failing=part)
     assert done.returncode == 1
     assert re.findall(r"(?m)^(\S+) +FAILED", done.stdout) == [part]
-    assert {"mqtt-check", "celery-check"} <= made
+    assert {"mqtt", "celery"} <= made
 
 
 def test_only_what_has_failed_is_repeated_and_the_table_has_all_parts(run):
-    run("demo", "celery", "mqtt", failing="celery-check")
-    done, made = run("--failed", "demo", "celery", "mqtt", failing="celery-check")
-    assert (done.returncode, made) == (1, {"celery-check"})
+    run("demo", "celery", "mqtt", failing="celery")
+    done, made = run("--failed", "demo", "celery", "mqtt", failing="celery")
+    assert (done.returncode, made) == (1, {"celery"})
     done, made = run("--failed", "demo", "celery", "mqtt")
-    assert (done.returncode, made) == (0, {"celery-check"})
+    assert (done.returncode, made) == (0, {"celery"})
     assert re.findall(r"(?m)^(\S+) +passed", done.stdout) == ["demo", "celery", "mqtt"]
     assert re.findall(r"(?m)^(\S+) .*\(repeated\)", done.stdout) == ["celery"]
 
@@ -137,7 +135,7 @@ def test_what_an_interrupted_run_did_not_finish_is_repeated_although_it_passed_e
     run("test", "demo", "celery")
     run("test", "demo", "celery", interrupted="demo")
     done, made = run("--failed", "test", "demo", "celery")
-    assert (done.returncode, made) == (0, {"demo", "celery-check"})
+    assert (done.returncode, made) == (0, {"demo", "celery"})
 
 
 def test_a_part_that_passed_in_the_gate_has_not_passed_whole(run):

@@ -1,4 +1,4 @@
-"""The systemd units that `millpond init` writes. `make systemd-check` runs them under a real systemd."""
+"""The systemd units that `millpond init` writes. `make systemd` runs them under a real systemd."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A gateway, and real Mosquitto servers on loopback. `make mqtt-check` installs Mosquitto and MQTT.js."""
+"""A gateway, and real Mosquitto servers on loopback. `make mqtt` installs Mosquitto and MQTT.js."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def address(cluster: LocalCluster) -> Iterator[str]:
 def mosquitto(tmp_path) -> Iterator[Callable[..., str]]:
     """Starts a server with these further lines of configuration, and returns its address."""
     if shutil.which("mosquitto") is None:
-        pytest.skip("Mosquitto is not installed: make mqtt-check")
+        pytest.skip("Mosquitto is not installed: make mqtt")
 
     def start(*lines: str) -> str:
         with socket.create_server(("127.0.0.1", 0)) as free:

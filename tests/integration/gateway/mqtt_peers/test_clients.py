@@ -22,7 +22,7 @@ def run(*command: object, text: str = "", **environment: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.skipif(shutil.which("mosquitto_pub") is None, reason="they are not installed: make mqtt-check")
+@pytest.mark.skipif(shutil.which("mosquitto_pub") is None, reason="they are not installed: make mqtt")
 @pytest.mark.parametrize("version", [(), ("-V", "31"), ("-V", "5")], ids=["default", "3.1", "5"])
 def test_mosquittos_commands(address, name, version):
     host, _, port = address.rpartition(":")
@@ -66,7 +66,7 @@ def test_a_bridge_carries_messages_both_ways_and_none_circles(address, mosquitto
         assert late.payloads(1) == [b"down 2"]
 
 
-@pytest.mark.skipif("MQTT_JS" not in os.environ, reason="MQTT.js is not installed: make mqtt-check")
+@pytest.mark.skipif("MQTT_JS" not in os.environ, reason="MQTT.js is not installed: make mqtt")
 @pytest.mark.parametrize(
     ("scheme", "options"),
     [("mqtt", {}), ("ws", {}), ("mqtt", {"protocolVersion": 5})],

@@ -1,4 +1,4 @@
-<!-- Debezium's connector for PostgreSQL. `make connectors-check` copies it to .kafka/connectors/debezium. -->
+<!-- Debezium's connector for PostgreSQL. `make connectors` copies it to .kafka/connectors/debezium. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>millpond</groupId>

@@ -1,4 +1,4 @@
-<!-- Iceberg's sink, for Parquet files on a local disk and a catalog in PostgreSQL. `make connectors-check` copies it
+<!-- Iceberg's sink, for Parquet files on a local disk and a catalog in PostgreSQL. `make connectors` copies it
      to .kafka/connectors/iceberg. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>

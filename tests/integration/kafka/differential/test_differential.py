@@ -1,6 +1,6 @@
 """The gateway answers as Kafka does: both get the same requests, and every field is compared.
 
-`make kafka-check` runs this. `KAFKA_SEEDS=n` tries more seeds, which choose the versions and the records.
+`make kafka` runs this. `KAFKA_SEEDS=n` tries more seeds, which choose the versions and the records.
 """
 
 from __future__ import annotations

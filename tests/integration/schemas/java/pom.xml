@@ -1,4 +1,4 @@
-<!-- Avro for Java, whose verdicts ours are compared with. `make kafka-check` copies it to .kafka/avro. -->
+<!-- Avro for Java, whose verdicts ours are compared with. `make kafka` copies it to .kafka/avro. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>millpond</groupId>

@@ -1,7 +1,7 @@
 // The console's table of contents: the entries of the navigation, and the view for each address.
 //
 // The console is plain ES modules, with no build step. views/ has the views, frame/ what they share, and
-// vendor/ the libraries. `make console-check` tests each view in Chromium, with axe-core for accessibility.
+// vendor/ the libraries. `make console` tests each view in Chromium, with axe-core for accessibility.
 import { start } from "./frame/app.js";
 import { Access } from "./views/access.js";
 import { App } from "./views/app.js";

@@ -1,4 +1,4 @@
-<!-- The libraries of the programs in this directory. `make kafka-check` copies them to .kafka/programs. -->
+<!-- The libraries of the programs in this directory. `make kafka` copies them to .kafka/programs. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>millpond</groupId>
