@@ -56,7 +56,7 @@ SHARES_OF_THE_GATE = {
     "go": ("foreign", "integration/go"),
     "django": ("foreign", "integration/databases"),
     "console": ("foreign", "integration/console"),
-    "deploy": ("foreign", "deploy"),
+    "deploy-files": ("foreign", "deploy"),
     "celery": ("foreign", "integration/celery"),
     "mqtt": ("foreign", "integration/gateway"),
 }
@@ -66,7 +66,7 @@ SHARES_OF_THE_GATE = {
 @with_ci
 def test_each_part_of_the_gate_has_a_test_in_it():
     in_gate = re.search(r"IN_GATE=\((.*)\)", (ROOT / ".ci/run").read_text(encoding="utf-8"))[1].split()
-    assert set(in_gate) - SHARES_OF_THE_GATE.keys() == {"test", "demo", "install", "docs", "stale", "pythons"}
+    assert set(in_gate) - SHARES_OF_THE_GATE.keys() == {"test", "demo", "wheel", "docs", "stale", "pythons"}
     for part, (marks, folder) in SHARES_OF_THE_GATE.items():
         assert may_select(f"gate and {marks}", TESTS / folder), part
 
