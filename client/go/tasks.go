@@ -29,9 +29,6 @@ const (
 	declaredFor      = 5 * time.Second           // how long the list of tasks is used without asking again
 )
 
-// orderedJobsLevel is the feature level from which job owners keep an order.
-const orderedJobsLevel = 27
-
 var notInLane = regexp.MustCompile(`[^A-Za-z0-9_-]`)
 
 // Tasks enqueues and finds the jobs of a Python app. All goroutines may share it.
@@ -137,10 +134,6 @@ func (t *Tasks) Enqueue(
 	call, err := t.callOf(ctx, task, arguments, s)
 	if err != nil {
 		return nil, err
-	}
-	if call.Order != "" && t.producer.client.view.Load().featureLevel < orderedJobsLevel {
-		const reason = "task %s has an order, which needs the upgrade of the brokers to be final"
-		return nil, errorf(ErrUnsupportedFormat, reason, call.Task).withOutcome(false)
 	}
 	if s.jobID != nil || call.Key != "" || call.Order != "" {
 		return t.enqueueOwned(ctx, call, s)

@@ -58,7 +58,6 @@ from millpond.wire.credentials import JWT_BYTES_MAX, issuer_of, without_secrets
 from millpond.wire.demand import uncounted
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
-from millpond.wire.feature_levels import FAIR_ORDER_LEVEL
 from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.names import is_reserved_name
 from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, lineage_of, topic_mark_of
@@ -87,7 +86,6 @@ if TYPE_CHECKING:
 __all__ = [
     "BUILT_IN_TOPICS",
     "CUT",
-    "FAIR_ORDER_LEVEL",
     "JWT_BYTES_MAX",
     "MARK_MIN",
     "ORIGIN_NOTE",

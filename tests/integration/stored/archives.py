@@ -54,6 +54,12 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
         assert (entry and entry.version) == version
     if "shelved" in expected:  # the archives' name for the number of deferred messages
         await check_deferred(client, expected["shelved"])
+    if "declared" in expected:  # the topic has had these values (rule 81)
+        await client.admin.create_topic("altered", partitions=1, config=expected["declared"], exist_ok=True)
+        assert (await client.admin.describe_topic("altered")).config["keys_max"] == "2"
+    for name, value in expected.get("queue_settings", {}).items():
+        (queue,) = await client.admin.list_queues("altered")
+        assert getattr(queue.settings, name) == value
     if "table" in expected:
         async with client.table("people", key_deserializer=bytes.decode) as table:
             assert sorted(table) == expected["table"]

@@ -101,6 +101,12 @@ def fill(client: Any) -> dict[str, Any]:
         }
     if "idempotency_keys_max" in client.admin.describe_topic("orders").config:
         found["shelved"] = fill_deferred(client)
+    if "split_keys" in client.admin.describe_topic("orders").config:
+        found["declared"] = {"keys_max": 1, "split_keys": "allow"}
+        client.admin.create_topic("altered", partitions=1, config=found["declared"])
+        client.admin.alter_topic("altered", config={"keys_max": 2})
+        found["queue_settings"] = {"order": "key", "fair": "key"}
+        client.admin.alter_queue("altered", "turns", **found["queue_settings"])
     return found
 
 

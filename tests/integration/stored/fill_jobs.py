@@ -70,6 +70,10 @@ def begin_jobs(**place: Any) -> str:
             tasks["plain"].using(id="done").enqueue("greet").result(30)
             for name in (*WAITS, "hurried", "cancelled"):
                 tasks[name].using(id=name).enqueue()
+            if shop.HAS_ORDER:
+                for name in shop.LINE:
+                    tasks["in_line"].using(id=name).enqueue(name)
+                wait_until(lambda: waits_in(shop.LINE[0], "open"))
             for text in ("read", "unread"):
                 app.job("chatting").send_message("chat", text)
             wait_until(lambda: waits_in("cancelled", "never"))

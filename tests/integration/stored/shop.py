@@ -11,13 +11,16 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
-from millpond.tasks import App, JobCancelled, current
+from millpond.tasks import App, JobCancelled, current, options
 
 NAME = "shop"
 KEEP = timedelta(days=36_500)
 NAP_SECONDS = 40
 """Longer than it takes to make an archive, so that the sleep ends while the archive is stored."""
 TIMEOUT_SECONDS = 0.3
+HAS_ORDER = "order" in options.TaskOptions.__annotations__
+LINE = ("line-1", "line-2", "line-3")
+"""Jobs with one `order`. The first waits for a signal."""
 
 
 def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> dict[str, Any]:
@@ -28,9 +31,9 @@ def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> 
     """
     tasks = {}
 
-    def task(body: Any) -> Any:
-        options = {"keep": KEEP, "retries": [0.01] * 5}
-        tasks[body.__name__] = app.task(name=body.__name__, **options)(body)
+    def task(body: Any, **more: Any) -> Any:
+        settings = {"keep": KEEP, "retries": [0.01] * 5, **more}
+        tasks[body.__name__] = app.task(name=body.__name__, **settings)(body)
         return tasks[body.__name__]
 
     def act(name: str) -> str:
@@ -108,4 +111,11 @@ def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> 
                 step("refund")
                 step("apologise")
 
+    def in_line(name: str) -> str:
+        if name == LINE[0]:
+            current().wait("open", str)
+        return step(name)
+
+    if HAS_ORDER:
+        task(in_line, order="counter")
     return tasks

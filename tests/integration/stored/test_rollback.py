@@ -10,7 +10,7 @@ import pytest
 from millpond.cli.definitions import state
 from millpond.errors import UnsupportedFormat
 from millpond.testing import LocalCluster
-from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from millpond_broker.rpc.convert import DEFINITIONS_LEVEL
 from tests.integration.stored.archives import check, extracted
@@ -18,7 +18,7 @@ from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import until
 from tests.upgrade.cluster import UpgradedCluster
 
-RELEASE, LEVEL = RELEASED[-1], 26
+RELEASE, LEVEL = RELEASED[-1], PREVIOUS_LEVEL
 
 
 @pytest.fixture(scope="module")

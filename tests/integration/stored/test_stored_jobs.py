@@ -15,6 +15,7 @@ from tests.integration.mirror.pair import Pair
 from tests.integration.stored import shop
 from tests.integration.stored.archives import extracted
 from tests.integration.stored.make import RELEASES_OF
+from tests.support.history import RELEASED
 from tests.support.waiting import WAIT_SECONDS
 
 pytestmark = pytest.mark.parametrize("release", RELEASES_OF["jobs"])
@@ -35,11 +36,13 @@ OUTPUTS = {
     "cancelled": ["debit", "restock", "refund", "apologise"],
 }
 STEPS_LEFT = ["apologise", "bill", "confirm", "pack", "refund", "remind", "ship", "wake"]
+FIRST_WITH_ORDER = "a773475ad"
 
 
-async def finish_jobs(**place: Any) -> None:
+async def finish_jobs(release: str, **place: Any) -> None:
     """Only the steps without a stored outcome run, each once."""
     ran: list[str] = []
+    line = shop.LINE if RELEASED.index(release) >= RELEASED.index(FIRST_WITH_ORDER) else ()
     with closing(App(shop.NAME, timeout=WAIT_SECONDS, **place)) as app:
         shop.declare(app, ran.append, slow_seconds=0)
         async with app.running():
@@ -47,7 +50,11 @@ async def finish_jobs(**place: Any) -> None:
             await app.job("chatting").asend_message("chat", "new")
             await app.job("chatting").asignal("go on", "yes")
             await check_results(app)
-    assert sorted(ran) == STEPS_LEFT
+            if line:
+                await app.job(line[0]).asignal("open", "yes")
+                await app.job(line[-1]).aresult(WAIT_SECONDS)
+    assert sorted(ran) == sorted([*STEPS_LEFT, *line])
+    assert tuple(name for name in ran if name in line) == line
 
 
 async def check_results(app: App) -> None:
@@ -76,7 +83,7 @@ async def check_ended_jobs(cursor: str, **place: Any) -> None:
 
 async def test_the_jobs_in_a_directory_go_on(tmp_path: Path, release: str) -> None:
     cursors = extracted("jobs", release, tmp_path)
-    await finish_jobs(directory=tmp_path / "app")
+    await finish_jobs(release, directory=tmp_path / "app")
     await check_ended_jobs(cursors["directory"], directory=tmp_path / "app")
 
 
@@ -86,7 +93,7 @@ async def test_a_standby_is_promoted_without_its_source_and_its_jobs_go_on(
     cursors = extracted("jobs", release, tmp_path)
     async with LocalCluster(data_dir=tmp_path / "standby") as standby, standby.client() as client:
         await mirror.promote(client)
-        await finish_jobs(bootstrap=standby.bootstrap)
+        await finish_jobs(release, bootstrap=standby.bootstrap)
         await check_ended_jobs(cursors["cluster"], bootstrap=standby.bootstrap)
 
 
@@ -98,7 +105,7 @@ async def test_the_jobs_of_a_cluster_go_on_and_so_does_its_mirror(tmp_path: Path
         source.client() as east,
         standby.client() as west,
     ):
-        await finish_jobs(bootstrap=source.bootstrap)
+        await finish_jobs(release, bootstrap=source.bootstrap)
         await check_ended_jobs(cursors["cluster"], bootstrap=source.bootstrap)
 
         copied = await west.admin.describe_topic("tasks.shop.state")

@@ -161,9 +161,8 @@ def test_a_delayed_batch_is_cancelled_in_bulk(real, calls):
     assert [call_in(found).id for found in left] == [other.id]
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
 async def test_scheduled_messages_are_cancelled_in_bulk_even_if_responses_are_lost(
-    client, millpond_topic, monkeypatch, is_upgraded
+    client, millpond_topic, monkeypatch
 ):
     topic, admin = millpond_topic, client.admin
     await admin.create_topic(topic)
@@ -180,10 +179,8 @@ async def test_scheduled_messages_are_cancelled_in_bulk_even_if_responses_are_lo
         return response
 
     monkeypatch.setattr(Retry, "call", losing)
-    if not is_upgraded:
-        monkeypatch.setattr(scheduling, "BULK_CANCEL_LEVEL", FEATURE_LEVEL + 1)
     assert await admin._cancel_scheduled(topic) == 150
-    assert requests["Cancel"] <= 2 * PARTITIONS if is_upgraded else requests["Cancel"] == 2 * 150
+    assert requests["Cancel"] <= 2 * PARTITIONS
     assert await admin.list_scheduled(topic) == []
 
 

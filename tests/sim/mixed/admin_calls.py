@@ -22,12 +22,6 @@ from millpond.client import Client
 from millpond.errors import Unauthenticated
 from millpond.v1 import produce_pb2
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, TransactionAborted
-from millpond.wire.feature_levels import (
-    BULK_CANCEL_LEVEL,
-    DECLARATIONS_LEVEL,
-    KEY_SEARCH_LEVEL,
-    RECENT_SCANS_LEVEL,
-)
 from millpond.wire.names import DEBEZIUM_HEARTBEATS
 from millpond.wire.records.record import TopicPartition
 from millpond_broker.replication import log_maintenance
@@ -148,10 +142,9 @@ class AdminCaller(Program):
         """Rule 81: a declaration is accepted if the topic has had its value, and only then."""
         topic = UNWATCHED + name
         declare = partial(client.admin.create_topic, topic, partitions=1, exist_ok=True)
-        remembers = self.world.image.feature_level >= DECLARATIONS_LEVEL
         await declare(config={"keys_max": 1})
         await client.admin.alter_topic(topic, config={"keys_max": 2})
-        for keys_max in (1, 2, 3) if remembers else (2, 3):
+        for keys_max in (1, 2, 3):
             is_accepted = False
             with suppress(InvalidConfig):
                 is_accepted = bool(await declare(config={"keys_max": keys_max}))
@@ -161,9 +154,6 @@ class AdminCaller(Program):
     async def _check_growth(self, client: Client, name: str) -> None:
         """Rule 82: a topic grows until it has a keyed record."""
         topic = UNWATCHED + name
-        # Before that level, a broker searches only its own replicas.
-        if self.world.image.feature_level < KEY_SEARCH_LEVEL:
-            return
         await client.admin.create_topic(topic, partitions=1)
         async with client.producer() as producer:
             await producer.send(topic, b"plain")
@@ -229,8 +219,6 @@ class AdminCaller(Program):
         )
         scanned = await client.admin.scan_scheduled(TOPIC)
         _check("whether a scan has it", name in {it.id for it in scanned.items}, True)
-        if client.connection.view.feature_level < max(BULK_CANCEL_LEVEL, RECENT_SCANS_LEVEL):
-            return
         recent, _ = await scheduling.scan_recent(client.connection, TOPIC, None, 0)
         _check("whether it is among the recent ones", name in {it.id for it in recent}, True)
         cancelled = await scheduling.cancel_many(client.connection, TOPIC, [name, f"{name}-absent"])

@@ -58,8 +58,7 @@ class DefaultMember(Member):
             self.subscription.gaps += [(log, range(log.start)) for log in logs]
 
     async def _pass_over(self, _consumer: Consumer[Any, Any], gap: OffsetOutOfRange, log: Log, /) -> None:
-        must_be_recorded = self._is_only_trimmed(log) and gap.log_start not in log.unrecordable_starts
-        if gap.log_start in log.trimmed_starts or must_be_recorded:
+        if gap.log_start in log.trimmed_starts or self._is_only_trimmed(log):
             raise Anomaly("trim-raised", f"{self.name} is told {gap!r}")
         self._stopped_in = gap.topic
         raise gap

@@ -1,7 +1,7 @@
 """The SDK and a Kafka client race for topics, and place keys differently (rule 84).
 
 split-key     no topic acknowledges keyed records of both
-locked-out    and no topic rejects both, or either if it is from before the upgrade or allows split keys
+locked-out    and no topic rejects both, or either if it allows split keys
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import Final
 from millpond.client import Client
 from millpond.gateways import batch_writer, encode_batch, find_topic
 from millpond.wire.errors import InvalidRecord, MillpondError
-from millpond.wire.feature_levels import KEY_WRITERS_LEVEL
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import RunContext
 from tests.sim.mixed.model import Told
@@ -31,9 +30,8 @@ Answers = defaultdict[tuple[str, str], set[str]]
 
 def shape(context: RunContext) -> None:
     context.own_topics.update(TOPICS)
-    if context.world.image.feature_level >= KEY_WRITERS_LEVEL:
-        config = {"retention_ms": -1, "split_keys": "allow"}
-        context.own_topics[ALLOWING] = {"partitions": 2, "config": config}
+    config = {"retention_ms": -1, "split_keys": "allow"}
+    context.own_topics[ALLOWING] = {"partitions": 2, "config": config}
 
 
 def begin(context: RunContext) -> None:
@@ -48,8 +46,6 @@ class SdkWriter(Writing):
     def __init__(self, context: RunContext, name: str, answers: Answers) -> None:
         super().__init__(context, name)
         self._answers = answers
-        are_old = context.world.image.feature_level < KEY_WRITERS_LEVEL
-        self._unguarded = set(TOPICS) if are_old else {ALLOWING}
 
     async def once(self, client: Client) -> None:
         topic = list(TOPICS)[int(self.model.now() / TURN_SECONDS) % len(TOPICS)]
@@ -75,7 +71,7 @@ class SdkWriter(Writing):
             await producer.send(topic, value, key=key, timeout=ANSWER_SECONDS)
 
     def _note(self, anomaly: str, topic: str) -> None:
-        if topic in self._unguarded:
+        if topic == ALLOWING:
             if anomaly == "locked-out":
                 raise Anomaly(anomaly, f"{topic} has rejected {self.name}, but is open to both kinds")
             return

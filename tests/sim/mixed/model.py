@@ -174,8 +174,6 @@ class Log:
     """The furthest that an operator has asked to trim it."""
     trimmed_starts: set[int] = field(default_factory=set)
     """The starts that it got while its leader knew of a recorded trim up to there (rule G11)."""
-    unrecordable_starts: set[int] = field(default_factory=set)
-    """The starts that it got at a feature level whose metadata have no trims."""
 
     def __repr__(self) -> str:
         return f"{self.topic}-{self.number}"

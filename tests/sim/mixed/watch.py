@@ -12,7 +12,6 @@ from typing import Any
 from unittest.mock import patch
 
 from millpond.wire.companions import DEAD_LETTERS, companion_id
-from millpond.wire.feature_levels import TRIMS_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.records.batch import Batch, decode_batch
 from millpond.wire.records.frame import FRAME_BYTES
@@ -194,8 +193,6 @@ class Watch:
             known = host.broker._feed.image.topics.get(topic.id) if host.broker else None
             if known is not None and log.start <= known.trimmed_to.get(log.number, 0):
                 log.trimmed_starts.add(log.start)
-            if host.broker and host.broker._feed.image.feature_level < TRIMS_LEVEL:
-                log.unrecordable_starts.add(log.start)
 
     def _take_returned(self, log: Log, partition: Partition, appended_from: int) -> None:
         """Take the lost records that are committed again, since a replica that had kept them leads now."""

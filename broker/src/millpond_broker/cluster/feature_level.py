@@ -60,22 +60,22 @@ def _has_reached(level: int, image: MetadataImage) -> bool:
 
 
 def has_older_data(directory: DataDirectory) -> bool:
-    """Whether a release before the previous one has last run on the directory."""
-    return directory.starts is None and directory.feature_level < PREVIOUS_LEVEL
+    """Whether the directory is from a cluster below PREVIOUS_LEVEL, at which this version cannot serve."""
+    if directory.feature_level:
+        return directory.feature_level < PREVIOUS_LEVEL
+    return directory.starts is None  # a new directory has no level either
 
 
 def peer_level_min(directory: DataDirectory) -> int:
-    """Return the level that other brokers must state in a handshake.
-
-    The previous release states none, like all older ones. So it is admitted only during an upgrade from it.
-    """
-    return FEATURE_LEVEL if has_older_data(directory) or directory.feature_level == FEATURE_LEVEL else 0
+    """Return the level that other brokers must state in a handshake."""
+    is_final = has_older_data(directory) or directory.feature_level == FEATURE_LEVEL
+    return FEATURE_LEVEL if is_final else PREVIOUS_LEVEL
 
 
 def check_directory_allows_hold(hold: int | None, directory: DataDirectory) -> None:
     """Raise InvalidConfig unless a broker with this hold may start on the directory."""
     if hold is not None and has_older_data(directory):
-        reason = "cannot hold data from before the previous release, since a first start on it is final"
+        reason = f"cannot hold data from before level {PREVIOUS_LEVEL}, since a first start on it is final"
         raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
     check_hold(hold or FEATURE_LEVEL, directory.feature_level, may_rise=True)
 

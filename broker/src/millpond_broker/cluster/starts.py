@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.errors import NotADataDirectory
-from millpond.wire.feature_levels import STARTS_LEVEL
+from millpond_broker.core.metadata.brokers import has_recorded_start
 from millpond_broker.core.metadata.image import BrokerImage
 from millpond_broker.core.metadata.incarnations import start_number
 from millpond_broker.metadata.member_log import on_disk
@@ -73,8 +73,8 @@ class Starts:
     def _is_old_copy(self, registered: BrokerImage) -> bool:
         starts = self.directory.starts
         is_unused = starts == []  # it replaces a lost disk (rule 46)
-        was_recorded = registered.feature_level >= STARTS_LEVEL
-        return was_recorded and not is_unused and _name_of(registered.incarnation) not in (starts or ())
+        is_listed = _name_of(registered.incarnation) in (starts or ())
+        return has_recorded_start(registered) and not is_unused and not is_listed
 
 
 def _name_of(incarnation: bytes) -> str:

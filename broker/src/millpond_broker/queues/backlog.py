@@ -22,7 +22,6 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
-from millpond.wire.feature_levels import ABANDONED_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.records.batch import Batch
@@ -200,7 +199,7 @@ class Backlogs:
             group, topic_id = self._to_abandon.pop()
             image = self._metadata.image
             topic = queue_topic(image, topic_id, group)
-            if topic is not None and group in topic.queues and image.feature_level >= ABANDONED_LEVEL:
+            if topic is not None and group in topic.queues:
                 await self._metadata.propose(SetQueue(topic.topic_id, group, (("abandoned", "true"),)))
 
     def unattended_days(self, settings: QueueSettings) -> int:

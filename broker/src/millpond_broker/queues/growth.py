@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.feature_levels import KEY_SEARCH_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
@@ -119,8 +118,6 @@ class Growth:
         if reorders_keys or not places or image.role.is_read_only or is_queue_of_app(name):
             return
         check_may_grow(topic)  # no option helps a compacted topic
-        if image.feature_level < KEY_SEARCH_LEVEL:  # only this broker's replicas can be searched
-            places = [(it, number) for it, number in places if self._broker_id in it.partitions[number].isr]
         if any(answer.has_keys for answer in await self._ask_all(_Search, places)):
             raise InvalidRequest(
                 reason=f"{name!r} has keyed records. With more partitions, most keys would move, and their"
@@ -150,8 +147,7 @@ class Growth:
         leader = topic.partitions[number].leader
         if leader is None:
             raise BrokerNotReady(reason=f"{topic.name}-{number} has no leader that could check its order")
-        is_unknown_to_others = question is _Search and self._metadata.image.feature_level < KEY_SEARCH_LEVEL
-        if leader == self._broker_id or is_unknown_to_others:
+        if leader == self._broker_id:
             return await self._respond(request)
         return _CODEC.decode(await self._others.ask(leader, Coordinate(FOR_LEADER, _CODEC.encode(request))))
 

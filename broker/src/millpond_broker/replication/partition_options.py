@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from millpond.wire.companions import TO_BE_REPLACED
-from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.cluster.internal_topics import is_internal, shown_name
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.image import PRIMARY, ClusterRole, TopicImage
@@ -54,7 +53,7 @@ class PartitionOptions:
             waits_for_sync=config.flush == "commit",
             flush_interval_ms=config.flush_interval_ms,
             batches=BatchSettings.of(config),
-            catch_up_rate=None if decode_throttle(config.catch_up_rate) else config.catch_up_rate,
+            catch_up_rate=config.catch_up_rate,
             is_restoring=config.restoring > 0,
             is_to_be_deleted=config.restoring == TO_BE_REPLACED,
             keys=keys,

@@ -22,9 +22,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import MOVE_THROTTLE_LEVEL, TRIMS_LEVEL
 from millpond.wire.ranges import OffsetSet
-from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import (
     check_no_priorities,
@@ -316,7 +314,7 @@ class Topics:
         A trim must also free a disk that is too full for that. Groups then raise, as for retention.
         """
         image = self._metadata.image
-        if image.feature_level < TRIMS_LEVEL or topic_id not in image.topics:
+        if topic_id not in image.topics:
             return
         recorded = image.topics[topic_id].trimmed_to
         if raised := tuple((number, end) for number, end in ends.items() if end > recorded.get(number, 0)):
@@ -379,15 +377,13 @@ class Topics:
         return results
 
     def _check_feature_level(self, config: Mapping[str, str]) -> None:
-        """Reject settings that the cluster's feature level does not support yet, or no longer."""
+        """Reject settings that the cluster's feature level does not support yet."""
         level = self._metadata.image.feature_level
         if (needed := needs_level(config)) > level:
             raise BrokerNotReady(
                 reason=f"these settings need feature level {needed}, and the cluster has {level}: upgrade all"
                 " brokers first"
             )
-        if level >= MOVE_THROTTLE_LEVEL and decode_throttle(TopicConfig.parse(config).catch_up_rate):
-            raise InvalidConfig(key="catch_up_rate", reason="no longer holds a throttle; upgrade this client")
 
     def _check_record_size(self, config: TopicConfig, named: Mapping[str, str]) -> None:
         """Refuse a record_bytes_max that this broker cannot honour, if it is among the `named` settings of

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, InvalidRecord, MillpondError
-from millpond.wire.feature_levels import KEY_WRITERS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES, has_strays
 from millpond.wire.positions import positions_text
 from millpond_broker.core.metadata.commands import RecordKeyWriter
@@ -66,7 +65,7 @@ class KeyWriters:
     def _topic_to_check(self, topic_id: bytes, writer: str) -> TopicImage | None:
         image = self._metadata.image
         topic = image.topics.get(topic_id)
-        if topic is None or is_admitted(topic, writer) or image.feature_level < KEY_WRITERS_LEVEL:
+        if topic is None or is_admitted(topic, writer):
             return None
         return None if topic.config.restoring or image.role.is_read_only else topic
 

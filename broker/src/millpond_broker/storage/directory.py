@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from millpond.wire.errors import DirectoryInUse, NotADataDirectory, UnsupportedFormat
-from millpond.wire.feature_levels import FEATURE_LEVEL, STARTS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.records.record import TopicPartition
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files, Lock
@@ -131,12 +131,10 @@ class DataDirectory:
 
     @property
     def starts(self) -> list[str] | None:
-        """The broker's latest starts that may have registered (rule 83), the oldest first. None if a version
-        before STARTS_LEVEL created the directory, and none has been recorded since.
+        """The broker's latest starts that may have registered (rule 83), the oldest first. None if a release
+        that did not record them created the directory, and none has been recorded since.
         """
-        starts: list[str] | None = self._identity.get(
-            "starts", None if self.feature_level < STARTS_LEVEL else []
-        )
+        starts: list[str] | None = self._identity.get("starts")
         return starts
 
     def note_starts(self, files: Files, starts: list[str]) -> None:
@@ -152,7 +150,6 @@ class DataDirectory:
                 layout=LAYOUT_WITH_FEATURE_LEVEL,
                 feature_level=max(level, self.feature_level),
                 has_journal=self.may_have_journal,
-                starts=self.starts,  # its default depends on the level
             )
 
     def note_journal(self, files: Files, *, is_used: bool) -> None:

@@ -32,9 +32,7 @@ from millpond.wire.errors import (
     MillpondError,
     OperationTimeout,
     UnknownTopic,
-    UnsupportedFormat,
 )
-from millpond.wire.feature_levels import MOVE_THROTTLE_LEVEL
 from millpond.wire.names import is_reserved_name
 from millpond.wire.records.record import TopicPartition
 
@@ -274,10 +272,6 @@ class RebalanceAdmin:
         """Run moves of these topics under a throttle, along with those that an interrupted call has left
         running.
         """
-        if throttle and self._connection.view.feature_level < MOVE_THROTTLE_LEVEL:
-            raise UnsupportedFormat(
-                what="a throttle needs feature level 27; finish the upgrade, or leave it out"
-            )
         planned = {(move.topic, move.partition) for move in moves}
         resumed = [move for move in interrupted_moves(topics) if (move.topic, move.partition) not in planned]
         for name in dict.fromkeys(move.topic for move in moves if move.is_copy):

@@ -1,4 +1,4 @@
-"""Reads the throttle that a topic's `catch_up_rate` holds at feature level 26, and in backups from then."""
+"""Reads the throttle that a topic's `catch_up_rate` holds in metadata and backups from feature level 26."""
 
 from __future__ import annotations
 

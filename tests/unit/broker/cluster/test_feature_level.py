@@ -10,7 +10,12 @@ import pytest
 
 from millpond.wire.errors import InvalidConfig, UnsupportedFormat
 from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
-from millpond_broker.cluster.feature_level import check_hold, record_before_append
+from millpond_broker.cluster.feature_level import (
+    check_hold,
+    has_older_data,
+    peer_level_min,
+    record_before_append,
+)
 from millpond_broker.config import load
 from millpond_broker.core.cluster.planner import _raise_feature_level
 from millpond_broker.core.cluster.sessions import BrokerSession
@@ -76,6 +81,23 @@ def test_this_version_refuses_a_directory_of_the_next_level():
         open_directory(files)
 
 
+@pytest.mark.parametrize(
+    ("level", "is_older", "stated_min"),
+    [
+        (0, False, PREVIOUS_LEVEL),
+        (PREVIOUS_LEVEL - 1, True, FEATURE_LEVEL),  # even if the previous release was held at it
+        (PREVIOUS_LEVEL, False, PREVIOUS_LEVEL),
+        (FEATURE_LEVEL, False, FEATURE_LEVEL),
+    ],
+)
+def test_the_previous_release_is_admitted_only_at_its_own_level(level, is_older, stated_min):
+    files = SimFiles(Random(0))
+    directory = open_directory(files)
+    if level:
+        directory.note_feature_level(files, level)
+    assert (has_older_data(directory), peer_level_min(directory)) == (is_older, stated_min)
+
+
 def test_the_rise_waits_for_an_upgraded_voter_that_is_down():
     image = replicated(1, 2).image  # only broker 1 votes
     upgraded = {key: replace(broker, feature_level=FEATURE_LEVEL) for key, broker in image.brokers.items()}
@@ -94,7 +116,9 @@ def test_a_hold_names_the_current_level_unless_the_cluster_is_new():
         check_hold(23, 24, may_rise=True)
 
 
-@pytest.mark.parametrize("text", ["true", "0", "25", "26.0", str(FEATURE_LEVEL + 1)])
+@pytest.mark.parametrize(
+    "text", ["true", "0", str(PREVIOUS_LEVEL - 1), f"{PREVIOUS_LEVEL}.0", str(FEATURE_LEVEL + 1)]
+)
 def test_a_hold_that_is_no_level_is_rejected(text):
     with pytest.raises(InvalidConfig, match=HOLD_VARIABLE):
         load(None, {HOLD_VARIABLE: text}, {"broker.id": "1", "broker.data_dir": "data"})

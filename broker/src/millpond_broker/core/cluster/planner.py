@@ -73,7 +73,7 @@ class PlanOptions:
     """How many leaderships may move at a time only for balance, since each move interrupts producers for a
     moment."""
     lifts: bool = False
-    """Whether this broker has started on data from before the previous release (rule 74)."""
+    """Whether this broker has started on data from below the previous release's level (rule 74)."""
 
 
 def plan(

@@ -26,7 +26,7 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, KEY_WRITERS_LEVEL, MOVE_THROTTLE_LEVEL, TRIMS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -108,7 +108,9 @@ from millpond_broker.core.metadata.stored_levels import (
     BALANCING_LEVEL,
     CLOCKS_LEVEL,
     ISSUERS_LEVEL,
+    KEY_WRITERS_LEVEL,
     LEAVING_LEVEL,
+    MOVE_THROTTLE_LEVEL,
     OTHER_KEYS_LEVEL,
     OWNERS_LEVEL,
     PROPOSERS_LEVEL,
@@ -116,6 +118,7 @@ from millpond_broker.core.metadata.stored_levels import (
     REPLICAS_LEVEL,
     REPLICATION_LEVEL,
     ROLES_LEVEL,
+    TRIMS_LEVEL,
 )
 
 __all__ = [

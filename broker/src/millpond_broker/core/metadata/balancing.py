@@ -51,7 +51,7 @@ def throttle_of_move(image: MetadataImage, topic: TopicImage, partition: Partiti
     there is neither, or if the topic has a hard limit.
     """
     if topic.config.catch_up_rate is not None:
-        return decode_throttle(topic.config.catch_up_rate)
+        return None
     return partition.throttle or (image.balancing.rate if image.balancing.guards_moves else None)
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, InvalidRequest, UnsupportedFormat
-from millpond.wire.feature_levels import FEATURE_LEVEL, KEY_WRITERS_LEVEL, MOVE_THROTTLE_LEVEL, STARTS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.names import BROKER_ID_MAX
 from millpond_broker.core.metadata.balancing import with_throttles_on_moves
 from millpond_broker.core.metadata.commands import (
@@ -51,7 +51,14 @@ from millpond_broker.core.metadata.partition_transitions import (
 )
 from millpond_broker.core.metadata.replicas import current_incarnation, map_partitions, running
 from millpond_broker.core.metadata.results import Applied
-from millpond_broker.core.metadata.stored_levels import COMPARISON_LEVEL, POWER_LOSS_LEVEL, REPLICATION_LEVEL
+from millpond_broker.core.metadata.stored_levels import (
+    COMPARISON_LEVEL,
+    KEY_WRITERS_LEVEL,
+    MOVE_THROTTLE_LEVEL,
+    POWER_LOSS_LEVEL,
+    REPLICATION_LEVEL,
+    STARTS_LEVEL,
+)
 from millpond_broker.core.metadata.topic_changes import with_topics
 
 BROKERS_MAX: Final = 1000
@@ -356,6 +363,11 @@ def raise_feature_level(
     if command.level == MOVE_THROTTLE_LEVEL:
         image = with_throttles_on_moves(image)
     return replace(image, feature_level=command.level, brokers=frozen(brokers)), Applied()
+
+
+def has_recorded_start(broker: BrokerImage) -> bool:
+    """Whether the version that stored this registration recorded its starts in its directory (rule 83)."""
+    return broker.feature_level >= STARTS_LEVEL
 
 
 def why_not_raise(image: MetadataImage, command: RaiseFeatureLevel) -> str | None:

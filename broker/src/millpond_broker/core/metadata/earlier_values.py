@@ -11,9 +11,9 @@ from collections import Counter
 from dataclasses import replace
 from typing import Final
 
-from millpond.wire.feature_levels import DECLARATIONS_LEVEL
 from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
 from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.metadata.stored_levels import DECLARATIONS_LEVEL
 from millpond_broker.core.metadata.topic_config import NOTE, texts_of
 
 EARLIER_LENGTH_MAX: Final = 1000

@@ -78,3 +78,17 @@ ROLES_LEVEL: Final = 22
 """A cluster has a role."""
 ISSUERS_LEVEL: Final = 23
 """Brokers accept the JWTs of identity providers (rule A1)."""
+TRIMS_LEVEL: Final = 27
+"""The metadata remember how far an operator has trimmed each partition (rule G11)."""
+DECLARATIONS_LEVEL: Final = 27
+"""A topic remembers the values that its settings have had (rule 81)."""
+ABANDONED_LEVEL: Final = 27
+"""A queue remembers that retention has stopped waiting for it (rule Q12)."""
+STARTS_LEVEL: Final = 27
+"""A broker records each start in its data directory before it registers (rule 83)."""
+KEY_WRITERS_LEVEL: Final = 27
+"""A topic remembers whether the SDK or a Kafka client has placed its keys (rule 84)."""
+MOVE_THROTTLE_LEVEL: Final = 27
+"""A reassignment stores its own throttle, and `catch_up_rate` is only a limit that a user sets (rule 79)."""
+FAIR_ORDER_LEVEL: Final = 27
+"""A queue can have both `order` and `fair` (rule Q19)."""

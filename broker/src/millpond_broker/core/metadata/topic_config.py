@@ -17,14 +17,16 @@ from types import MappingProxyType
 from typing import Any, Final, Literal
 
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.feature_levels import DECLARATIONS_LEVEL, FEATURE_LEVEL, KEY_WRITERS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.origins import EARLIER_NOTE, NOTE_LENGTH_MAX, NOTES_MAX
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.records.batch import BODY_BYTES_MAX
 from millpond_broker.core.metadata.stored_levels import (
     COMPACTION_GUARDS_LEVEL,
+    DECLARATIONS_LEVEL,
     IDEMPOTENCY_LEVEL,
     KEY_HASH_LEVEL,
+    KEY_WRITERS_LEVEL,
     KEYS_LEVEL,
     REBALANCE_LEVEL,
     RESTORING_LEVEL,

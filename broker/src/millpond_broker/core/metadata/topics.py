@@ -20,7 +20,6 @@ from millpond.wire.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import DECLARATIONS_LEVEL, KEY_WRITERS_LEVEL
 from millpond.wire.names import check_topic_name
 from millpond.wire.origins import EARLIER_NOTE
 from millpond_broker.core.metadata.commands import (
@@ -45,6 +44,8 @@ from millpond_broker.core.metadata.stored_levels import (
     COMPACTION_GUARDS_LEVEL,
     COMPARISON_LEVEL,
     DEBEZIUM_LEVEL,
+    DECLARATIONS_LEVEL,
+    KEY_WRITERS_LEVEL,
     REPLICATION_LEVEL,
 )
 from millpond_broker.core.metadata.topic_changes import tally, with_topics

@@ -16,8 +16,8 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from millpond.admin.queues import QueueListing
-from millpond.errors import Forbidden, InvalidConfig, MillpondError, UnknownTopic, UnsupportedFormat
-from millpond.gateways import FAIR_ORDER_LEVEL, QUEUE_SETTINGS, view_of
+from millpond.errors import Forbidden, InvalidConfig, MillpondError, UnknownTopic
+from millpond.gateways import QUEUE_SETTINGS, view_of
 from millpond_gateway.mqtt.queues.catalog import RETRY_SECONDS, Catalog
 from millpond_gateway.mqtt.queues.names import (
     DEFAULT_GROUP,
@@ -194,7 +194,6 @@ class QueueAdmin:
             try:
                 await self._configure(topic, changes)
             except UnknownTopic:
-                await self._check_level(settings)
                 await self._catalog.check_name_is_free(topic)
                 # Bindings are stored last, so that a queue that cannot be created binds nothing.
                 unbound = msgspec.structs.replace(settings, binds=(), dead_letter_topic=None)
@@ -262,7 +261,6 @@ class QueueAdmin:
             settings = with_changes(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
         else:
             settings = with_changes(before, changes)
-        await self._check_level(settings)
         await self._check_dead_letter_topic(topic, settings)
         # Compare with the topic and the groups themselves, since other tools may have changed them. A setting
         # that already has the wanted value needs no right to change it.
@@ -338,15 +336,6 @@ class QueueAdmin:
         grows = "partitions" in changes and settings.partitions != len(found.partitions)
         if config or grows:
             await admin.alter_topic(topic, partitions=settings.partitions if grows else None, config=config)
-
-    async def _check_level(self, settings: Settings) -> None:
-        """Raise UnsupportedFormat if brokers would reject these settings later, at the first subscription."""
-        has_both = settings.more.get("fair") and settings.order != "none"
-        if has_both and view_of(await self._cluster.client()).feature_level < FAIR_ORDER_LEVEL:
-            raise UnsupportedFormat(
-                what=f"fair with an order needs feature level {FAIR_ORDER_LEVEL}; finish the upgrade, or set"
-                ' the order "none"'
-            )
 
     async def _check_dead_letter_topic(self, topic: str, settings: Settings) -> None:
         """Raise ValueError if the MQTT topic that a queue has chosen for its dead letters is already in use,

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from millpond._core.backoff import Deadline
@@ -26,7 +25,6 @@ from millpond.wire.errors import (
     MillpondError,
     TopicExists,
     UnknownTopic,
-    UnsupportedFormat,
 )
 from millpond.wire.records.record import TopicPartition
 
@@ -79,8 +77,7 @@ async def check_topic(connection: Connection, name: str, deadline: Deadline, **d
     request = admin_pb2.CheckTopicRequest(
         declared=admin_pb2.CreateTopicRequest(name=name, **declared), version=connection.view.version
     )
-    with suppress(UnsupportedFormat):  # during an upgrade, a broker may be too old to compare
-        await connection.call_any(ADMIN, "CheckTopic", request, deadline)
+    await connection.call_any(ADMIN, "CheckTopic", request, deadline)
 
 
 async def create_companion(

@@ -27,7 +27,6 @@ from millpond.wire.errors import (
     OperationTimeout,
     Outcome,
 )
-from millpond.wire.feature_levels import QUEUE_BATCHES_LEVEL
 from millpond.wire.ranges import OFFSET_MAX, ranges_of
 from millpond.wire.rate_topics import group_in
 from millpond.wire.records.record import TopicPartition
@@ -349,8 +348,7 @@ async def ask_leaders(
     """Send each request to the leader of its partition, waiting for failovers until the deadline."""
     topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
     retry = Retry(connection, deadline, topics=topics)
-    can_batch = method in _BATCHES and connection.view.feature_level >= QUEUE_BATCHES_LEVEL
-    ask = _ask_leader_in_batches if can_batch and len(requests) > 1 else _ask_leader
+    ask = _ask_leader_in_batches if method in _BATCHES and len(requests) > 1 else _ask_leader
     return await retry.call_leaders(requests, partial(ask, retry, method))
 
 

@@ -45,7 +45,6 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
-from millpond.wire.feature_levels import BULK_CANCEL_LEVEL
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import Headers
 from millpond.wire.schedules import CANCELLED_MAX, PARTITIONS, SCHEDULED_TOPIC, partition_of
@@ -325,12 +324,10 @@ async def cancel(
 async def cancel_many(connection: Connection, topic: str, ids: Iterable[str]) -> set[str]:
     """Cancel scheduled messages in bulk, and return the ids of those that it has cancelled.
 
-    The others need `cancel`: they may be gone, or belong to another principal, or the brokers may be too old.
+    The others need `cancel`: they may be gone, or belong to another principal.
     """
     deadline = connection.deadline(None)
     topic_id = (await connection.topic(topic, deadline)).topic_id
-    if connection.view.feature_level < BULK_CANCEL_LEVEL:
-        return set()
     name = connection.view.full_name(topic)
     by_partition: dict[int, list[str]] = {}
     for message_id in ids:

@@ -23,7 +23,6 @@ from millpond._transport.connection.retry import Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
-from millpond.wire.feature_levels import QUEUE_BATCHES_LEVEL
 from millpond.wire.records.batch import decode_batch, parse_batch
 from millpond.wire.records.header import parse_header
 from millpond.wire.records.record import NO_HEADERS, Record, TopicPartition
@@ -79,12 +78,13 @@ def partitions_by_leader(
 ) -> list[QueuePartition]:
     """Return a topic's partitions in random order, with those of one leader together."""
     known = view.topics[topic]
-    size = PARTITIONS_MAX if view.feature_level >= QUEUE_BATCHES_LEVEL else 1
     by_leader: dict[int | None, list[int]] = {}
     for each in random.sample(known.partitions, len(known.partitions)):
         by_leader.setdefault(each.leader, []).append(each.partition)
     batches = [
-        numbers[at : at + size] for numbers in by_leader.values() for at in range(0, len(numbers), size)
+        numbers[at : at + PARTITIONS_MAX]
+        for numbers in by_leader.values()
+        for at in range(0, len(numbers), PARTITIONS_MAX)
     ]
     return [
         QueuePartition(group, known.topic_id, TopicPartition(topic, first), redriven_only, others)

@@ -22,7 +22,7 @@ from millpond._core.admin.scans import Cursor, Scan
 from millpond._core.producer.accumulator import Preferred
 from millpond._jobs.backend_types import ABSENT, Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._jobs.ids import STATE_PARTITIONS
-from millpond._jobs.owner.commands import Refused, decode_answer, decode_client_command
+from millpond._jobs.owner.commands import Refused, decode_answer
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._jobs.status import JOB
 from millpond._tracing.current import current_trace
@@ -37,7 +37,7 @@ from millpond.admin._lanes import LaneAdmin, RecentAdmin
 from millpond.admin.queue_contents import QueueMessage
 from millpond.client import Client
 from millpond.producer import Producer
-from millpond.tasks._rules.port import Page, QueueConditions, Repeated, Written, page_of, undated_page
+from millpond.tasks._rules.port import Page, QueueConditions, Repeated, Written, page_of
 from millpond.tasks._rules.releases import is_declaration_key
 from millpond.tasks.backends._fast_path import IN_TURN, FastPath
 from millpond.tasks.backends._record_sizes import RecordSizes
@@ -60,9 +60,7 @@ from millpond.wire.errors import (
     PartialDelivery,
     UnknownGroup,
     UnknownTopic,
-    UnsupportedFormat,
 )
-from millpond.wire.feature_levels import ORDERED_JOBS_LEVEL, RECENT_SCANS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
@@ -388,8 +386,6 @@ class ClusterPort(RealPort):
         topic = self._topic(lane)
         with suppress(UnknownTopic, UnknownGroup):
             if place == "scheduled":
-                if isinstance(cursor, Cursor) or self._connection.view.feature_level < RECENT_SCANS_LEVEL:
-                    return await undated_page(self, lane, place, cursor)
                 scheduled, ends = await scheduling.scan_recent(self._connection, topic, cursor, since_ms)
                 return [(Found(place, each.value), each.delayed_at_ms) for each in scheduled], ends or None
             admin = RecentAdmin(self._connection)
@@ -408,7 +404,7 @@ class ClusterPort(RealPort):
                 return message.record.timestamp
             topic_id = (await connection.topic(topic, deadline)).topic_id
             scheduled = await scheduling.find(connection, topic, topic_id, key, deadline)
-            if scheduled is not None and connection.view.feature_level >= RECENT_SCANS_LEVEL:
+            if scheduled is not None:
                 return scheduled.delayed_at_ms
         return 0
 
@@ -484,10 +480,6 @@ class ClusterPort(RealPort):
         command because a lane's topic is missing, this creates the topic, and asks again.
         """
         connection = self._client.connection
-        if connection.view.feature_level < ORDERED_JOBS_LEVEL and any(_has_order(it) for _, it in commands):
-            await catch_up(connection, connection.deadline(None))
-            if connection.view.feature_level < ORDERED_JOBS_LEVEL:  # an older owner would ignore the order
-                raise UnsupportedFormat(what="a task's order=, until the upgrade of the brokers is final")
         if self._sizes.is_raised:
             await self._allow(command for _, command in commands)
         for lane in list(self._half_made):
@@ -597,15 +589,6 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
         for partition, settled in answers.items()
         for offset, never_ran in settled.items()
     }
-
-
-def _has_order(encoded: bytes) -> bool:
-    """Whether a command gives a job an order."""
-    if b'"order":' not in encoded:  # other commands need not be decoded
-        return False
-    command = decode_client_command(encoded)
-    call = getattr(command, "call", None) or getattr(command, "successor", command)
-    return bool(getattr(call, "order", ""))
 
 
 def _unknown_topic_in(answer: bytes) -> str | None:

@@ -18,13 +18,14 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL, STARTS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PREVIOUS_LEVEL
 from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.placement import assign
 from millpond_broker.core.cluster.planner import PlanOptions, plan
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import ChangePartitions, CreateTopic, SetTopicConfig
+from millpond_broker.core.metadata.stored_levels import STARTS_LEVEL
 from tests.support.builders.metadata import change, cluster, id_of, registration, topic
 from tests.support.builders.replicas import replicated
 

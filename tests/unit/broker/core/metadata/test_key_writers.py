@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from millpond.wire.feature_levels import KEY_WRITERS_LEVEL
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     AddPartitions,
@@ -23,6 +22,7 @@ from millpond_broker.core.metadata.key_writers import (
     partition_counts,
     split_topics,
 )
+from millpond_broker.core.metadata.stored_levels import KEY_WRITERS_LEVEL
 from tests.support.builders.metadata import id_of, topic
 from tests.unit.broker.core.metadata.levels import at_level
 

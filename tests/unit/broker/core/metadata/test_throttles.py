@@ -2,7 +2,6 @@
 
 import pytest
 
-from millpond.wire.feature_levels import MOVE_THROTTLE_LEVEL
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     BrokerStart,
@@ -11,6 +10,7 @@ from millpond_broker.core.metadata.commands import (
     ReassignPartitions,
     SetTopicConfig,
 )
+from millpond_broker.core.metadata.stored_levels import MOVE_THROTTLE_LEVEL
 from tests.support.builders.metadata import cluster, id_of, topic
 from tests.support.builders.replicas import ORDERS, replicated
 
