@@ -1037,8 +1037,6 @@ type LeasedMessages struct {
 	// Batches that contain these messages, and possibly others. Empty if the messages are in the batches
 	// last sent for this handle.
 	Batches []byte `protobuf:"bytes,7,opt,name=batches,proto3" json:"batches,omitempty"`
-	// The worker must wait this long before it starts these messages. Only brokers of feature level 26 set it.
-	WaitMs uint64 `protobuf:"varint,8,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Messages whose timestamps are older than this have expired. 0: the queue has no time to live.
 	TtlMs uint64 `protobuf:"varint,9,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// Whether a failure of this attempt is final.
@@ -1136,13 +1134,6 @@ func (x *LeasedMessages) GetBatches() []byte {
 		return x.Batches
 	}
 	return nil
-}
-
-func (x *LeasedMessages) GetWaitMs() uint64 {
-	if x != nil {
-		return x.WaitMs
-	}
-	return 0
 }
 
 func (x *LeasedMessages) GetTtlMs() uint64 {
@@ -3378,7 +3369,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x10CancelledMessage\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1a\n" +
 	"\x06ticket\x18\x02 \x01(\x04B\x020\x01R\x06ticket\x12\x16\n" +
-	"\x06offset\x18\x03 \x01(\x04R\x06offset\"\x9c\x03\n" +
+	"\x06offset\x18\x03 \x01(\x04R\x06offset\"\x89\x03\n" +
 	"\x0eLeasedMessages\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1a\n" +
 	"\x06ticket\x18\x02 \x01(\x04B\x020\x01R\x06ticket\x12\x14\n" +
@@ -3386,8 +3377,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x03end\x18\x04 \x01(\x04R\x03end\x12\x1a\n" +
 	"\bfailures\x18\x05 \x01(\rR\bfailures\x12\x16\n" +
 	"\x06deaths\x18\x06 \x01(\rR\x06deaths\x12\x18\n" +
-	"\abatches\x18\a \x01(\fR\abatches\x12\x17\n" +
-	"\await_ms\x18\b \x01(\x04R\x06waitMs\x12\x15\n" +
+	"\abatches\x18\a \x01(\fR\abatches\x12\x15\n" +
 	"\x06ttl_ms\x18\t \x01(\x04R\x05ttlMs\x12\x17\n" +
 	"\x04last\x18\n" +
 	" \x01(\bH\x00R\x04last\x88\x01\x01\x12(\n" +
@@ -3397,7 +3387,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x05spent\x18\x0e \x01(\bR\x05spent\x12\x12\n" +
 	"\x04fair\x18\x0f \x01(\bR\x04fairB\a\n" +
 	"\x05_lastB\a\n" +
-	"\x05_slot\"\xe7\x01\n" +
+	"\x05_slotJ\x04\b\b\x10\t\"\xe7\x01\n" +
 	"\aSettled\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12,\n" +
 	"\x04lost\x18\x02 \x03(\v2\x18.millpond.v1.OffsetRangeR\x04lost\x122\n" +

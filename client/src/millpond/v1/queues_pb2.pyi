@@ -203,7 +203,7 @@ class CancelledMessage(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order", "fresh", "slot", "spent", "fair")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "ttl_ms", "last", "order", "fresh", "slot", "spent", "fair")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -211,7 +211,6 @@ class LeasedMessages(_message.Message):
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     DEATHS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
-    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
@@ -226,7 +225,6 @@ class LeasedMessages(_message.Message):
     failures: int
     deaths: int
     batches: bytes
-    wait_ms: int
     ttl_ms: int
     last: bool
     order: Order
@@ -234,7 +232,7 @@ class LeasedMessages(_message.Message):
     slot: int
     spent: bool
     fair: bool
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ..., spent: bool = ..., fair: bool = ...) -> None: ...
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ..., fresh: bool = ..., slot: _Optional[int] = ..., spent: bool = ..., fair: bool = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead", "recalled")

@@ -9,7 +9,6 @@ This is the worker's part of rule Q7. `tier.py` keeps a `KeyOrder` for each orde
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left, insort
 from collections.abc import Hashable
 from typing import Generic, TypeVar
@@ -33,56 +32,38 @@ class KeyOrder(Generic[T]):
         """The messages that have not started, by offset. A failed message that awaits its redelivery is not
         among them.
         """
-        self._begin_at: dict[int, float] = {}
-        """The earliest start time of each message of `_unstarted`."""
         self._started: dict[Hashable, int] = {}
         """The offset of each key's one started message, until it is settled or its failure is durable."""
         self._changed: dict[Hashable, None] = {}
         """Keys whose first message may now be able to start."""
-        self._delayed: list[tuple[float, int]] = []
-        """A heap of (start time, offset) of messages that are first of their key, but are not due yet."""
 
     @property
     def has_successors(self) -> bool:
         """Whether some message waits behind an earlier one of its key."""
         return len(self._keys) > len(self._queues)
 
-    def add(self, offset: int, key: Hashable, message: T, begin_at: float = 0.0) -> None:
-        """Add a delivered or redelivered message. It must not start before `begin_at`."""
+    def add(self, offset: int, key: Hashable, message: T) -> None:
+        """Add a delivered or redelivered message."""
         if offset not in self._keys:
             self._keys[offset] = key
             insort(self._queues.setdefault(key, []), offset)
         self._unstarted[offset] = message
-        self._begin_at[offset] = begin_at
         self._changed[key] = None
 
-    def begin(self, now: float) -> list[T]:
+    def begin(self) -> list[T]:
         """Return the messages that may start, and mark them as started."""
-        while self._delayed and self._delayed[0][0] <= now:
-            _, offset = heapq.heappop(self._delayed)
-            if offset in self._keys:
-                self._changed[self._keys[offset]] = None
         begun = []
         for key in self._changed:
             offsets = self._queues.get(key)
             if offsets is None or key in self._started:
                 continue
             first = offsets[0]
-            begin_at = self._begin_at.get(first)
-            if begin_at is None:
+            if first not in self._unstarted:
                 continue  # the message failed, and will be redelivered
-            if begin_at > now:
-                heapq.heappush(self._delayed, (begin_at, first))
-                continue
-            del self._begin_at[first]
             self._started[key] = first
             begun.append(self._unstarted.pop(first))
         self._changed.clear()
         return begun
-
-    def begins_at(self) -> float | None:
-        """The next time at which `begin` has something to do without any other event."""
-        return self._delayed[0][0] if self._delayed else None
 
     def settled(self, offset: int) -> None:
         """Remove a message that is done, has become a dead letter, or is no longer leased to this worker."""
@@ -120,7 +101,6 @@ class KeyOrder(Generic[T]):
 
     def remove(self, offset: int) -> T | None:
         """Remove and return a message that has not started. It blocks its key until it is `settled`."""
-        self._begin_at.pop(offset, None)
         return self._unstarted.pop(offset, None)
 
     def remove_all(self) -> list[T]:
@@ -128,7 +108,6 @@ class KeyOrder(Generic[T]):
         unstarted = self._unstarted
         removed = [unstarted[at] for offsets in self._queues.values() for at in offsets if at in unstarted]
         unstarted.clear()
-        self._begin_at.clear()
         return removed
 
     def reset(self) -> list[T]:
@@ -136,5 +115,4 @@ class KeyOrder(Generic[T]):
         dropped = self.remove_all()
         self._queues = {key: [offset] for key, offset in self._started.items()}
         self._keys = {offset: key for key, offset in self._started.items()}
-        self._delayed.clear()
         return dropped

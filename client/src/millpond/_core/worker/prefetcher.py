@@ -358,25 +358,13 @@ class Prefetcher:
         return any(tier.is_ordered for tier in self.tiers)
 
     def begin(self, now: float) -> None:
-        """In ordered partitions, mark as ready the messages that are due and not blocked by earlier ones."""
+        """In ordered partitions, mark as ready the messages that are not blocked by earlier ones."""
         self._only_tier = None
         for tier in self.tiers:
             for partition in tier.partitions.values():
                 if partition.order is not None:
                     tier.begin(partition, now)
             self.has_suspects = self.has_suspects or bool(tier.suspects)
-
-    def begins_at(self) -> float | None:
-        """The next time at which `begin` has something to do without any other event."""
-        times = []
-        for tier in self.tiers:
-            for partition in tier.partitions.values():
-                if partition.order is None or partition.earlier:
-                    continue
-                begins_at = partition.order.begins_at()
-                if begins_at is not None:
-                    times.append(begins_at)
-        return min(times, default=None)
 
     # --- what is asked for ----------------------------------------------------------------------------
 

@@ -190,8 +190,6 @@ class Leased(NamedTuple):
     failures: int
     batches: bytes
     """The stored batches with these messages. Empty if they are in `Partition.batches` already."""
-    wait_s: float = 0.0
-    """How long the messages must wait before they start."""
     deaths: int = 0
     """How many workers have died while holding these messages."""
     ttl_ms: int = 0
@@ -612,7 +610,7 @@ class Tier:
             part = Part(batch, first, last, lease, now, leased.ttl_ms)
             record_count += last - first
             if partition.order is not None:
-                self._queue_by_key(partition, part, order, now.s + leased.wait_s)
+                self._queue_by_key(partition, part, order)
             elif lease.is_suspect:
                 self.suspects.extend(part.messages())
             else:
@@ -626,7 +624,7 @@ class Tier:
             partition.keys = {}
         self._record_arrival_time(now.s)
 
-    def _queue_by_key(self, partition: Partition, part: Part, order: str, begin_at: float) -> None:
+    def _queue_by_key(self, partition: Partition, part: Part, order: str) -> None:
         """Put the messages of an ordered partition behind the earlier messages of their keys."""
         assert partition.order is not None, "there is an order"
         lease = part.lease
@@ -638,7 +636,7 @@ class Tier:
                 key = partition.keys.get(offset, message.key)
             if key is None and keyless_are_unordered:
                 key = offset  # a key that no other message has
-            partition.order.add(offset, key, message, begin_at)
+            partition.order.add(offset, key, message)
 
     def _adopt_queue_settings(self, partition: Partition, leased: Leased) -> str:
         """Adopt the order and the fairness that a lease names, and return the partition's order."""
@@ -669,7 +667,7 @@ class Tier:
         if partition.earlier and any(lease.left for lease in partition.earlier):
             return
         partition.earlier = ()
-        for message in partition.order.begin(now):
+        for message in partition.order.begin():
             if lease_of(message).is_suspect:
                 self.suspects.append(message)
             else:

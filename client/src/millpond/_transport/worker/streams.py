@@ -291,8 +291,6 @@ class WorkerStreams:
             for partition in partitions
             if partition.broker is None and partition.retry_at > now
         ]
-        if (begins_at := self._prefetcher.begins_at()) is not None:
-            times.append(begins_at)
         return max(0.001, min([IDLE_POLL_SECONDS, *(at - now for at in times)]))
 
     def _topics_of_tier(self, tier: Tier) -> dict[str, bool]:
@@ -447,7 +445,6 @@ class WorkerStreams:
 
         ready_before = prefetcher.ready
         for lease in response.leased:
-            wait_s = lease.wait_ms / 1000
             slot = lease.slot if lease.HasField("slot") else None
             leased = Leased(
                 lease.handle,
@@ -456,7 +453,6 @@ class WorkerStreams:
                 lease.end,
                 lease.failures,
                 lease.batches,
-                wait_s=wait_s,
                 deaths=lease.deaths,
                 ttl_ms=lease.ttl_ms,
                 order=_ORDER_NAMES[lease.order],
@@ -469,8 +465,6 @@ class WorkerStreams:
             if leased.deaths:
                 _log_leased_again(stream, leased)
             prefetcher.leased(stream, leased, now)
-            if wait_s:
-                self._wake.set()  # the supervisor has to check again when the wait is over
         if response.returned:
             tier.returned(stream, response.returned)
 

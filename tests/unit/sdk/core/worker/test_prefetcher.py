@@ -192,10 +192,7 @@ async def test_with_an_order_a_key_waits_for_its_failed_message():
     first.nack()
     worker.answer()
     assert worker.desk.take(lambda: 0.0) is None
-    worker.leases(2, [b"0"], keys=[b"a"], wait_s=5.0)
-    worker.desk.begin(4.9)
-    assert worker.desk.take(lambda: 4.9) is None
-    worker.desk.begin(5.0)
+    worker.leases(2, [b"0"], keys=[b"a"])
     again = worker.desk.take(lambda: 5.0)
     assert again.value == b"0"
     again.ack()

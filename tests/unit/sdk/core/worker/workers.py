@@ -50,12 +50,10 @@ class Worker:
         self.leases(ticket, [b"x"], **options)
         return self.desk.take(lambda: 0.0)
 
-    def leases(
-        self, ticket, values, *, tier=0, start=0, wait_s=0.0, deaths=0, now=NOW, is_fresh=False, **columns
-    ):
+    def leases(self, ticket, values, *, tier=0, start=0, deaths=0, now=NOW, is_fresh=False, **columns):
         header, data = encode_batch(values, 0, **columns)
         data = header._replace(base_offset=start).pack() + bytes(data)[HEADER_BYTES:]
-        leased = Leased(1, ticket, start, start + len(values), 0, data, wait_s, deaths, is_fresh=is_fresh)
+        leased = Leased(1, ticket, start, start + len(values), 0, data, deaths, is_fresh=is_fresh)
         self.desk.leased(self.desk.tiers[tier].streams[1], leased, now)
 
     def answer(self, *lost):
