@@ -73,28 +73,24 @@ class PeerChallenge(_message.Message):
     def __init__(self, server: _Optional[_Union[PeerName, _Mapping]] = ..., nonce: _Optional[bytes] = ...) -> None: ...
 
 class PeerProof(_message.Message):
-    __slots__ = ("mac", "direct_mac", "text_macs", "gmac_mac")
+    __slots__ = ("mac", "direct_mac", "text_macs")
     MAC_FIELD_NUMBER: _ClassVar[int]
     DIRECT_MAC_FIELD_NUMBER: _ClassVar[int]
     TEXT_MACS_FIELD_NUMBER: _ClassVar[int]
-    GMAC_MAC_FIELD_NUMBER: _ClassVar[int]
     mac: bytes
     direct_mac: bytes
     text_macs: _containers.RepeatedScalarFieldContainer[bytes]
-    gmac_mac: bytes
-    def __init__(self, mac: _Optional[bytes] = ..., direct_mac: _Optional[bytes] = ..., text_macs: _Optional[_Iterable[bytes]] = ..., gmac_mac: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, mac: _Optional[bytes] = ..., direct_mac: _Optional[bytes] = ..., text_macs: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class PeerAccepted(_message.Message):
-    __slots__ = ("mac", "direct_port", "direct_mac", "gmac_mac")
+    __slots__ = ("mac", "direct_port", "direct_mac")
     MAC_FIELD_NUMBER: _ClassVar[int]
     DIRECT_PORT_FIELD_NUMBER: _ClassVar[int]
     DIRECT_MAC_FIELD_NUMBER: _ClassVar[int]
-    GMAC_MAC_FIELD_NUMBER: _ClassVar[int]
     mac: bytes
     direct_port: int
     direct_mac: bytes
-    gmac_mac: bytes
-    def __init__(self, mac: _Optional[bytes] = ..., direct_port: _Optional[int] = ..., direct_mac: _Optional[bytes] = ..., gmac_mac: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, mac: _Optional[bytes] = ..., direct_port: _Optional[int] = ..., direct_mac: _Optional[bytes] = ...) -> None: ...
 
 class PeerRefusal(_message.Message):
     __slots__ = ("reason", "mac")

@@ -41,9 +41,6 @@ DETAILS_CHARACTERS_MAX: Final = 200
 """The length to which the peer's reason for ending a link is shortened, since the peer may be any program."""
 _PROTOCOL: Final = b"millpond peer link"
 _WANTS_DIRECT: Final = b"opener wants a direct connection"
-_OPENER_GMAC: Final = b"opener knows GMAC"
-_SERVER_GMAC: Final = b"server knows GMAC"
-"""A broker of feature level 26 uses GMAC only with a peer that sends a MAC with one of these labels."""
 
 
 class Reason(enum.StrEnum):
@@ -201,13 +198,7 @@ class Opener(_Side):
             for secret in self._secrets
             for label in (b"opener", _WANTS_DIRECT if self._wants_direct else b"")
         ]
-        gmac_macs = [_mac(secret, _OPENER_GMAC, self._hello, self._challenge) for secret in self._secrets]
-        proof = pb.PeerProof(
-            mac=macs[0],
-            direct_mac=macs[1],
-            text_macs=macs[2:],
-            gmac_mac=b"".join(gmac_macs) if self._wants_direct else b"",
-        )
+        proof = pb.PeerProof(mac=macs[0], direct_mac=macs[1], text_macs=macs[2:])
         return pb.PeerFrame(proof=proof)
 
     def finish(self, answer: pb.PeerFrame) -> AuthenticatedPeer:
@@ -291,12 +282,7 @@ class Server(_Side):
     def accept(self, direct_port: int = 0) -> pb.PeerFrame:
         """Return the proof of this side. Only for a peer that has passed `check`."""
         port_mac = self._mac(_direct_label(direct_port)) if direct_port else b""
-        accepted = pb.PeerAccepted(
-            mac=self._mac(b"server"),
-            direct_port=direct_port,
-            direct_mac=port_mac,
-            gmac_mac=self._mac(_SERVER_GMAC) if direct_port else b"",
-        )
+        accepted = pb.PeerAccepted(mac=self._mac(b"server"), direct_port=direct_port, direct_mac=port_mac)
         return pb.PeerFrame(accepted=accepted)
 
     def refuse(self, reason: str) -> pb.PeerFrame:

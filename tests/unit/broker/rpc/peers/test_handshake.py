@@ -147,7 +147,7 @@ HANDSHAKE_FIELDS = [
 
 
 def test_the_fields_that_are_altered_below_are_all_there_are() -> None:
-    assert len(HANDSHAKE_FIELDS) == 8 + 5 + 3 + 4
+    assert len(HANDSHAKE_FIELDS) == 8 + 5 + 2 + 3
 
 
 @pytest.mark.simulated
@@ -187,10 +187,7 @@ def test_an_altered_field_gets_a_handshake_refused_unless_it_is_never_read(
     steps = [same, same, same, same]
     steps[number] = alter
     wire = (steps[0], steps[1], steps[2], steps[3])
-    if path[-1] == "gmac_mac":  # only the previous release reads it, so it cannot turn GMAC off
-        assert handshake(wire) == handshake()
-    else:
-        refused(lambda: handshake(wire))
+    refused(lambda: handshake(wire))
 
 
 @given(number=st.integers(0, 3), junk=st.binary(max_size=200))
@@ -378,11 +375,3 @@ def test_a_secret_with_a_byte_order_mark_still_counts_as_its_bytes(tmp_path, mon
         wire = same, same, without_text, same
         at_opener, at_server = handshake(wire, opener_secret=marked, server_secret=marked)
         assert at_opener.key == at_server.key
-
-
-def test_both_ends_of_a_direct_connection_offer_gmac() -> None:
-    role = pb.PEER_ROLE_METADATA
-    one = Opener(SECRET, ONE, wanted=2, role=role, nonce=b"1" * NONCE_BYTES, wants_direct=True)
-    two = Server(SECRET, TWO, role=role, nonce=b"2" * NONCE_BYTES)
-    proof = one.prove(two.challenge(one.hello()))
-    assert (len(proof.proof.gmac_mac), len(two.accept(7073).accepted.gmac_mac)) == (32, 32)
