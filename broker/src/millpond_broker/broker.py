@@ -233,8 +233,6 @@ class Broker:
         self._voter_role = voter_role
         self._streams: dict[Stream, str] = {}
         """The client ID of each stream, in the order in which they were opened, and are ended."""
-        self.is_only_near_stream_limit = False
-        """Whether the warning `limit_near` is about `streams_max` alone."""
         self._stream_ended = asyncio.Event()
         self._watching = 0
         """How many clients watch the metadata. Each watch counts as a stream against `streams_max`."""
@@ -595,7 +593,6 @@ class Broker:
         self.health_monitor.announce(HealthProblemKind.SPLIT_KEYS, split)
         self.health_monitor.announce(HealthProblemKind.ISSUER_UNREACHABLE, unreached)
         others = near_limits(uses)
-        self.is_only_near_stream_limit = not others
         streams = near_stream_limit([*self._streams.values(), *self._clients.ids()], self.options.streams_max)
         self.health_monitor.announce(HealthProblemKind.LIMIT_NEAR, "; ".join(filter(None, (others, streams))))
         self.health_monitor.announce(HealthProblemKind.TOKEN_EXPIRES, expiring)

@@ -13,8 +13,6 @@ from prometheus_client.parser import text_string_to_metric_families
 import millpond
 import millpond.sync
 from millpond import cli
-from millpond._transport.connection.channel import NOTHING
-from millpond._transport.connection.watch import METADATA
 from millpond_broker.observe.load import OVERLOAD_SAMPLES
 from millpond_broker.observe.metrics import render
 from millpond_gateway.http.attention import findings
@@ -97,11 +95,8 @@ async def test_overload_is_only_a_warning(
     row = json.loads(await printed(own, capsys, "brokers", "-o", "json"))
     assert (row["cpu"], row["loop_lag_seconds"], row["overloaded"]) == (0.9, lag, True)
     async with millpond.connect(own.address) as client:
-        link = client.connection.link_to(1, own.address)
-        described = await link.call(METADATA, "Describe", NOTHING, 10)
         found = findings(await client.admin.status(), await client.admin.measure())
     assert [(each.severity, each.trouble) for each in found] == [("warning", "overloaded")]
-    assert not described.troubles, "released clients would call the cluster unhealthy"
 
 
 async def test_a_quota_without_security_is_set_with_a_note(

@@ -13,7 +13,6 @@ import pytest
 
 import millpond
 from millpond import cli
-from millpond._transport.connection.channel import NOTHING
 from millpond._transport.connection.watch import METADATA
 from millpond.errors import BrokerNotReady, DeliveryTimeout
 from millpond.testing import LocalCluster
@@ -58,15 +57,13 @@ async def test_the_client_with_most_streams_is_named_and_commands_work_at_the_li
         return capsys.readouterr().out
 
     async with (
-        millpond.connect(own.address) as other,
+        millpond.connect(own.address),
         millpond.connect(own.address, client_id="leaky") as leaky,
     ):
         await leaky.admin.create_topic("t", partitions=1)
         for _ in range(2):
             await (await leaky.producer()).send("t", b"x")
         await until(lambda: own.broker.health_monitor.current)  # 4 of 5
-        described = await other.connection.link_to(1, own.address).call(METADATA, "Describe", NOTHING, 10)
-        assert not described.troubles, "the oldest clients would call the cluster unhealthy"
         await (await leaky.producer()).send("t", b"x")
         status = json.loads(await run("status"))
         (problem,) = status["problems"]

@@ -19,7 +19,7 @@ from millpond_broker.core.metadata.apply import (
     TopicImage,
 )
 from millpond_broker.core.metadata.incarnations import start_number
-from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
+from millpond_broker.core.metadata.topic_config import NOTE, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
 
 TEXT_BYTES_MAX: Final = 512
@@ -30,10 +30,6 @@ _CUT: Final = "…".encode()
 DEFINITIONS_LEVEL: Final = 24
 """The level that `millpond apply` and `export` must support in order to lose no setting. They reject a level
 that they do not know, so this is not the cluster's."""
-BOTH_POLICIES: Final = "compact,delete"
-"""The value that clients see for `cleanup_policy=both`. Older clients search it for `compact`, which tells
-them that offsets may be missing.
-"""
 
 _STATES: Final = {
     BrokerState.RUNNING: metadata_pb2.BROKER_STATE_RUNNING,
@@ -115,7 +111,8 @@ def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
         partitions=[_partition_message(number, state) for number, state in enumerate(topic.partitions)],
         replicas=topic.replicas,
         min_insync=topic.min_insync,
-        config=config_texts(topic.config, level) | notes,
+        # Clients pass the settings on when they create a companion, so none may be above the cluster's level.
+        config=texts_of(topic.config, level) | notes,
     )
 
 
@@ -132,13 +129,3 @@ def _partition_message(number: int, state: PartitionImage) -> metadata_pb2.Parti
         removing=state.removing,
         throttle=state.throttle,
     )
-
-
-def config_texts(config: TopicConfig, level: int) -> dict[str, str]:
-    """Return a topic's settings as text. Those above the cluster's feature level are left out, because
-    clients pass the settings on to other brokers when they create a companion topic.
-    """
-    texts = texts_of(config, level)
-    if config.cleanup_policy == "both":
-        texts["cleanup_policy"] = BOTH_POLICIES
-    return texts

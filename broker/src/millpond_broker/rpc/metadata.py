@@ -69,12 +69,6 @@ RESERVED_WATCHES: Final = {"millpond-gateway": 50, "millpond-cli": 100}
 client ID. A watch is the only stream that they need to show a cluster's status. The gateway also connects for
 its Kafka, MQTT and HTTP clients, so it cannot take the whole reserve.
 """
-_NOTICE_KINDS: Final = (
-    HealthProblemKind.LOSING_GROUND,
-    HealthProblemKind.DUPLICATE_BROKER,
-    HealthProblemKind.SPLIT_KEYS,
-)
-"""Harmless problems that released clients do not know, and would report as failures in any other field."""
 
 
 class ControllerContact:
@@ -182,18 +176,10 @@ class MetadataService:
         cluster.holds_feature_level = self._broker.options.feature_level_hold is not None
         if sees_cluster():
             for kind, partitions, text in self._broker.health_monitor.current:
-                # Older clients treat a kind in `troubles` that they do not know as a failure.
-                is_stream_limit = (
-                    kind is HealthProblemKind.LIMIT_NEAR and self._broker.is_only_near_stream_limit
-                )
-                is_warning = is_stream_limit or kind is HealthProblemKind.OVERLOADED
-                listed = cluster.warnings if is_warning else cluster.troubles
-                if kind in _NOTICE_KINDS:
-                    listed = cluster.notices
                 # Only administrators may list tokens and users, so only they are told the principal.
                 names_principal = kind is HealthProblemKind.OVERLOADED and is_administrator()
                 shown = self._broker.metrics.client_load.with_principal(text) if names_principal else text
-                listed.add(kind=kind.value, partitions=partitions, text=truncate_text(shown))
+                cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(shown))
         return cluster
 
     def _cluster_message(

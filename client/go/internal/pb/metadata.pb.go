@@ -299,11 +299,8 @@ type ClusterMetadata struct {
 	HoldsFeatureLevel bool `protobuf:"varint,14,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
 	// The cluster's feature level. Clients must accept a level that they do not know.
 	CurrentFeatureLevel uint32 `protobuf:"varint,16,opt,name=current_feature_level,json=currentFeatureLevel,proto3" json:"current_feature_level,omitempty"`
-	// Additional problems of the responding broker, which do not make the cluster unhealthy. They are not in
-	// `troubles`, because older clients treat every unknown kind as a failure.
-	Warnings []*Trouble `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	// Like `warnings`, for newer kinds. Clients that read `warnings` but not this field also treat an unknown
-	// kind in `warnings` as a failure.
+	// Only the previous release sets these two, for some kinds. Treat them like `troubles`.
+	Warnings      []*Trouble `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	Notices       []*Trouble `protobuf:"bytes,18,rep,name=notices,proto3" json:"notices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

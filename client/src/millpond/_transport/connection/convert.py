@@ -145,7 +145,7 @@ def topic_of(topic: metadata_pb2.Topic) -> TopicView:
 
 
 def _user_facing_config(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return a topic's settings as users write them. Brokers send `both` as `compact,delete`."""
+    """Return a topic's settings. The previous release sends the policy `both` as `compact,delete`."""
     config = dict(texts)
     if config.get("cleanup_policy") == "compact,delete":
         config["cleanup_policy"] = "both"
