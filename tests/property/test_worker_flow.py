@@ -10,7 +10,7 @@ import pytest
 from millpond._core.worker import prefetcher, tier
 from millpond._transport.worker import receiving, streams
 from millpond.errors import CorruptBatch, InvalidConfig
-from millpond_broker.core.queues.placement import lines
+from millpond_broker.core.queues.placement import open_records
 from millpond_broker.core.queues.rate_shares import SHARE_SECONDS, WHOLE, AskShare, RateShares
 from millpond_broker.queues.batches import LeasePayload
 from tests.sim.cluster.script import leaders, play, within
@@ -174,7 +174,7 @@ def test_turns_by_a_header_and_an_order_exclude_each_other_but_stop_no_job(monke
 
 
 def test_what_waits_behind_keys_in_a_worker_does_not_grow_with_the_partitions(monkeypatch, decoded):
-    monkeypatch.setattr(lines, "BYTES_MAX", 400_000)
+    monkeypatch.setattr(open_records, "BYTES_MAX", 400_000)
 
     async def story(_world, client):
         await client.admin.create_topic("jobs", partitions=12)
@@ -186,7 +186,7 @@ def test_what_waits_behind_keys_in_a_worker_does_not_grow_with_the_partitions(mo
         async with client.worker("jobs", group="g", concurrency=100, order="key") as worker:
             firsts = await taken(worker, 24)
             await asyncio.sleep(2)
-            assert (sum(decoded) - 24) * 16_000 <= 3 * lines.BYTES_MAX
+            assert (sum(decoded) - 24) * 16_000 <= 3 * open_records.BYTES_MAX
             for message in firsts:
                 message.ack()
             for _ in range(240 - 24):

@@ -14,7 +14,7 @@ from millpond._transport.backup import restoring
 from millpond_broker.core.cluster import log_reports, planner
 from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
-from millpond_broker.core.queues.placement import deferring, in_order, in_turns, lines
+from millpond_broker.core.queues.placement import deferring, in_order, in_turns, open_records
 from millpond_broker.core.replication import bulk_window
 from millpond_broker.core.replication.rounds import Rounds, Step
 from millpond_broker.core.schedules import changes
@@ -39,7 +39,7 @@ SMALL_BOUNDS = (
     (deferring, "WAITING_MAX", 8),
     (deferring, "SPARE_PARKED", 0),
     (deferring, "UNREAD_MAX", 6),
-    (lines, "BYTES_MAX", 12 * lines.SIZE_BYTES_MIN),
+    (open_records, "BYTES_MAX", 12 * open_records.SIZE_BYTES_MIN),
     (in_order, "ROUND_KEYS", 2),
     (in_turns, "ADMITTED_MAX", 6),
     (store, "PAGE_OFFSETS", 16),
@@ -49,7 +49,7 @@ SMALL_BOUNDS = (
 )
 """Module, name and value."""
 OF_CLUSTERS = (
-    (lines, "OPEN_MIN", 2),
+    (open_records, "OPEN_MIN", 2),
     (key_rates, "KEYS_MAX", 2),
     (slots, "UNUSED_MAX", 3),
     (key_reader, "READ_BYTES", 2000),

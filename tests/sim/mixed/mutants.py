@@ -52,7 +52,7 @@ from millpond_broker.core.queues.placement.by_key import ByKey
 from millpond_broker.core.queues.placement.deferring import Deferring
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.core.queues.placement.in_turns import InTurns
-from millpond_broker.core.queues.placement.lines import KeyPace
+from millpond_broker.core.queues.placement.open_records import KeyPace
 from millpond_broker.core.queues.slots import SlotWaitList
 from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state

@@ -6,7 +6,7 @@ interface.
 
     Placement (basic)               keeps all records open; serves until a worker comes
     `- Deferring (deferring)        defers retries, delays, and long lines of records that wait for a slot
-       |- InOrder (in_order)        also defers each key's backlog (`lines`), and leases by key (`by_key`)
+       |- InOrder (in_order)        also defers keys' backlogs (`open_records`), and leases by key (`by_key`)
        `- InTurns (in_turns)        also lets keys take turns
 
 The last two need the key of each record before it is leased. `queues/key_reader.py` or the embedded queue

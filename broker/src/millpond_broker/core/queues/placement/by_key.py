@@ -18,7 +18,7 @@ from typing import Final
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.placement.basic import Places
-from millpond_broker.core.queues.placement.lines import KeyPace, Line, Lines
+from millpond_broker.core.queues.placement.open_records import KeyPace, Line, Lines
 from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.queues.waiting import among
 

@@ -25,7 +25,7 @@ from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.placement.basic import Places
 from millpond_broker.core.queues.placement.by_key import ByKey, is_busy
 from millpond_broker.core.queues.placement.deferring import SOON_MS, Deferring
-from millpond_broker.core.queues.placement.lines import KeyPace, Line, Lines
+from millpond_broker.core.queues.placement.open_records import KeyPace, Line, Lines
 from millpond_broker.core.queues.placement.record_keys import NO_RECORD, ONE_KEY, UNORDERED, own_key
 from millpond_broker.core.queues.progress import NEVER_LEASED
 from millpond_broker.core.queues.waiting import among
