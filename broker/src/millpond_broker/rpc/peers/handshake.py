@@ -111,22 +111,20 @@ class AuthenticatedPeer:
     """The port on which the server accepts direct connections (`direct_port.py`); 0 if it accepts none."""
 
 
-def _has_mark(secret: bytes) -> bool:
-    return json.detect_encoding(secret) in ("utf-8-sig", "utf-16", "utf-32")
+def _normalized(secret: bytes) -> bytes:
+    """Return the text of a secret that was saved with a byte order mark, in UTF-8. Any other is unchanged."""
+    if json.detect_encoding(secret) not in ("utf-8-sig", "utf-16", "utf-32"):
+        return secret
+    text = text_of(secret, "ignore").removesuffix("\n").encode()
+    return text if len(text) >= SECRET_BYTES_MIN else secret
 
 
 class _Side:
-    """What opener and server have in common: the secret, and the two frames that their MACs cover.
-
-    A secret that was saved with a byte order mark has two valid forms: its text, and its raw bytes, which is
-    how earlier versions read it.
-    """
+    """What opener and server have in common: the secret, and the two frames that their MACs cover."""
 
     def __init__(self, secret: bytes, identity: PeerIdentity) -> None:
         self._peer_level_min = identity.peer_level_min
-        text = text_of(secret, "ignore").removesuffix("\n").encode() if _has_mark(secret) else b""
-        self._secrets = (secret, text) if len(text) >= SECRET_BYTES_MIN else (secret,)
-        self._secret = secret
+        self._secret = _normalized(secret)
         self._hello: pb.PeerHello | None = None
         self._challenge: pb.PeerChallenge | None = None
 
@@ -136,15 +134,8 @@ class _Side:
                 Reason.VERSION, f"broker {peer.broker_id} runs a release that is too old; stop and upgrade it"
             )
 
-    def _choose_secret(self, mac: bytes, label: bytes) -> bool:
-        """Go on with the form of the secret with which the peer has made this MAC. Return whether any form
-        fits.
-        """
-        for secret in self._secrets:
-            self._secret = secret
-            if hmac.compare_digest(mac, self._mac(label)):
-                return True
-        return False
+    def _is_valid(self, mac: bytes, label: bytes) -> bool:
+        return hmac.compare_digest(mac, self._mac(label))
 
     def _mac(self, label: bytes) -> bytes:
         assert self._hello is not None, "it was sent or received"
@@ -191,15 +182,8 @@ class Opener(_Side):
             wanted = self._hello.wanted_broker_id
             raise LinkRefused(Reason.WRONG_PEER, f"broker {server.broker_id} answers there, not {wanted}")
         self._challenge = answer.challenge
-        # Two MACs for each form of the secret: the proof, and the request for a direct connection, which is
-        # empty if none is wanted.
-        macs = [
-            _mac(secret, label, self._hello, self._challenge) if label else b""
-            for secret in self._secrets
-            for label in (b"opener", _WANTS_DIRECT if self._wants_direct else b"")
-        ]
-        proof = pb.PeerProof(mac=macs[0], direct_mac=macs[1], text_macs=macs[2:])
-        return pb.PeerFrame(proof=proof)
+        direct_mac = self._mac(_WANTS_DIRECT) if self._wants_direct else b""
+        return pb.PeerFrame(proof=pb.PeerProof(mac=self._mac(b"opener"), direct_mac=direct_mac))
 
     def finish(self, answer: pb.PeerFrame) -> AuthenticatedPeer:
         """Verify the proof of the server and return its identity. Raises LinkRefused, with NOT_ADMITTED if
@@ -208,15 +192,15 @@ class Opener(_Side):
         assert self._challenge is not None, "`prove` comes first"
         if answer.WhichOneof("kind") == "refusal":
             reason = answer.refusal.reason
-            if not self._choose_secret(answer.refusal.mac, _refusal_label(reason)):
+            if not self._is_valid(answer.refusal.mac, _refusal_label(reason)):
                 raise LinkRefused(Reason.SECRET, "its refusal is wrong: it has another cluster secret")
             raise LinkRefused(Reason.NOT_ADMITTED, reason)
         _check_kind(answer, "accepted")
-        if not self._choose_secret(answer.accepted.mac, b"server"):
+        if not self._is_valid(answer.accepted.mac, b"server"):
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
         port = answer.accepted.direct_port
         port_mac = answer.accepted.direct_mac
-        if (port or port_mac) and not hmac.compare_digest(port_mac, self._mac(_direct_label(port))):
+        if (port or port_mac) and not self._is_valid(port_mac, _direct_label(port)):
             raise LinkRefused(Reason.SECRET, "its port for direct connections was altered")
         peer = _authenticated_peer(self._challenge.server, self._hello.role, self._mac)
         return replace(peer, direct_port=port)
@@ -268,13 +252,13 @@ class Server(_Side):
         assert self._hello is not None, "`challenge` comes first"
         mac = answer.proof.mac
         direct_mac = answer.proof.direct_mac
-        # An opener whose secret has two forms sends a second pair of MACs, for its text.
-        if len(answer.proof.text_macs) == 2 and not self._choose_secret(mac, b"opener"):
+        # If its secret has a byte order mark, the previous release makes the first pair with the raw bytes.
+        if len(answer.proof.text_macs) == 2 and not self._is_valid(mac, b"opener"):
             mac, direct_mac = answer.proof.text_macs
-        if not self._choose_secret(mac, b"opener"):
+        if not self._is_valid(mac, b"opener"):
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
         if direct_mac:
-            if not hmac.compare_digest(direct_mac, self._mac(_WANTS_DIRECT)):
+            if not self._is_valid(direct_mac, _WANTS_DIRECT):
                 raise LinkRefused(Reason.SECRET, "the direct-connection request failed authentication")
             self.wants_direct = True
         return _authenticated_peer(self._hello.opener, self._role, self._mac)

@@ -352,26 +352,16 @@ def test_a_secret_with_a_byte_order_mark_counts_as_its_text(tmp_path, encoding: 
     assert refused(lambda: handshake(opener_secret=marked, server_secret=SECRET + b"!")) is Reason.SECRET
 
 
-@pytest.mark.parametrize("at", [0, 1])
-def test_an_altered_proof_with_the_text_is_refused(tmp_path, at: int) -> None:
+@pytest.mark.parametrize("altered", [None, 0, 1])
+def test_the_previous_release_may_prove_the_text_in_a_second_pair_of_macs(altered: int | None) -> None:
     def alter(frame: pb.PeerFrame) -> pb.PeerFrame:
-        frame.proof.text_macs[at] = b"x" * 32
-        return frame
+        macs = [frame.proof.mac, frame.proof.direct_mac]
+        if altered is not None:
+            macs[altered] = b"x" * 32
+        return pb.PeerFrame(proof=pb.PeerProof(mac=b"r" * 32, direct_mac=b"r" * 32, text_macs=macs))
 
-    marked = saved(tmp_path, "utf-8")
-    assert refused(lambda: handshake((same, same, alter, same), opener_secret=marked)) is Reason.SECRET
-
-
-def test_a_secret_with_a_byte_order_mark_still_counts_as_its_bytes(tmp_path, monkeypatch) -> None:
-    """Brokers of earlier versions know only those."""
-    marked = saved(tmp_path, "utf-16-le")
-    for marks in [False, True], [True, False]:  # the opener is made first
-        monkeypatch.setattr("millpond_broker.rpc.peers.handshake._has_mark", lambda _, it=marks: it.pop(0))
-
-        def without_text(frame: pb.PeerFrame) -> pb.PeerFrame:
-            frame.proof.ClearField("text_macs")
-            return frame
-
-        wire = same, same, without_text, same
-        at_opener, at_server = handshake(wire, opener_secret=marked, server_secret=marked)
-        assert at_opener.key == at_server.key
+    wire = same, same, alter, same
+    if altered is None:
+        assert handshake(wire) == handshake()
+    else:
+        assert refused(lambda: handshake(wire)) is Reason.SECRET
