@@ -18,7 +18,7 @@ func TestAStartHasTheEpochOfTheLogThatItWasFoundIn(t *testing.T) {
 	equal(t, start{offset: proto.Int64(10)}.in(log), position{10, -1}) // it is out of range, and not lost
 	log.Offset = proto.Int64(4)
 	equal(t, start{timeMs: proto.Int64(1)}.in(log), position{4, 3})
-	log.Epochs = nil // an older broker
+	log.Epochs = nil
 	equal(t, start{timeMs: proto.Int64(1)}.in(log), position{4, -1})
 }
 

@@ -1487,7 +1487,7 @@ type DescribeWorkResponse struct {
 	Unjudged uint64 `protobuf:"varint,14,opt,name=unjudged,proto3" json:"unjudged,omitempty"`
 	// How many messages a `Change` with the request's `reopen` would reopen. Absent in a dead-letter topic.
 	Reopenable *uint64 `protobuf:"varint,15,opt,name=reopenable,proto3,oneof" json:"reopenable,omitempty"`
-	// Absent: the topic has no queue for this group, or the broker is older than feature level 27.
+	// Absent: the topic has no queue for this group.
 	Settings      *DeliverySettings `protobuf:"bytes,16,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -628,8 +628,7 @@ type CancelScheduledRequest struct {
 	Id        string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
 	// This is a retry: an earlier attempt got no response, and may have cancelled the message.
 	Repeated bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	// Instead of `id`: up to 1,000 messages. One that the caller may not cancel is skipped. Needs feature level
-	// 27.
+	// Instead of `id`: up to 1,000 messages. One that the caller may not cancel is skipped.
 	Ids           []string `protobuf:"bytes,5,rep,name=ids,proto3" json:"ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -990,7 +989,7 @@ type ScanScheduledRequest struct {
 	// As in ListScheduledRequest.
 	Partitions []uint32 `protobuf:"varint,5,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	// If set, the scan returns the most recently scheduled messages first, up to `limit` of each partition, and
-	// without positions. `after` must be empty. Needs feature level 27.
+	// without positions. `after` must be empty.
 	Recent        *RecentScan `protobuf:"bytes,6,opt,name=recent,proto3" json:"recent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

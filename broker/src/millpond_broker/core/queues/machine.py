@@ -538,7 +538,7 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
     letter_producer: tuple[int, ...] = ()
     if change.letter_producer is not None:
         producer_id, sequence, together = change.letter_producer
-        letter_producer = (producer_id, sequence)  # the form that older brokers know
+        letter_producer = (producer_id, sequence)
         if together:
             letter_producer += (together,)
 

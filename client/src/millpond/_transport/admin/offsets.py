@@ -103,7 +103,7 @@ class OffsetAnswer(NamedTuple):
     broker_start: int = 0
     """A random number that is new at each start of the leader."""
     end_of_earlier: int | None = None
-    """No record from this offset on is `earlier_than` the question's time. None if the broker is too old."""
+    """No record from this offset on is `earlier_than` the question's time. None if it has no such time."""
 
     def epoch_for(self, offset: int) -> int | None:
         """Return the leader epoch to store beside an offset (rule 3), or None if the offset is not committed.
