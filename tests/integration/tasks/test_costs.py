@@ -11,12 +11,12 @@ from millpond._transport.connection.channel import Link
 from millpond._transport.connection.retry import Retry
 from millpond._transport.producer import scheduling
 from millpond.embedded import single_messages
-from millpond.errors import BrokerNotReady, UnsupportedFormat
+from millpond.errors import BrokerNotReady
 from millpond.receipts import Outcome
 from millpond.tasks import App, Fail, JobFailed, JobFilter, TaskAdmin, session
 from millpond.tasks._rules import listing
 from millpond.tasks._rules.owner_client import call_in
-from millpond.tasks.backends import cluster, directory, sharing
+from millpond.tasks.backends import cluster, directory
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.backends.directory import DirectoryPort
 from millpond.wire.feature_levels import FEATURE_LEVEL
@@ -251,23 +251,6 @@ def test_a_list_finds_the_few_jobs_that_wait_among_finished_ones(real, decoded):
     real.until(lambda: batch.counts()["done"] == 390 and len(real.app.jobs(state="retrying")) == 10)
     newest = [job.id for job in batch.jobs[::40][::-1]]
     assert [info.id for info in real.app.jobs(state="retrying", limit=7)] == newest[:7]
-
-
-def test_delayed_jobs_are_listed_while_the_backend_is_of_the_previous_release(real, monkeypatch):
-    @real.app.task
-    def mail(number: int) -> None: ...
-
-    jobs = mail.using(delay=3600).enqueue_many(numbers(5)).jobs
-    monkeypatch.setattr(cluster, "RECENT_SCANS_LEVEL", FEATURE_LEVEL + 1)
-    monkeypatch.delattr(scheduling, "scan_recent")
-
-    async def unknown(_holder, name, arguments, usual=sharing._Holder._run):
-        if name in ("recent_after", "written_ms"):
-            raise UnsupportedFormat(what=name)
-        return await usual(_holder, name, arguments)
-
-    monkeypatch.setattr(sharing._Holder, "_run", unknown)
-    assert [info.id for info in real.app.jobs(before=jobs[3].id)] == [job.id for job in jobs[2::-1]]
 
 
 @pytest.mark.parametrize("real", ["cluster"], indirect=True)

@@ -9,14 +9,11 @@ from contextlib import closing
 import pytest
 
 from millpond._jobs.owner.machine import checks_for
-from millpond.errors import InvalidConfig, UnsupportedFormat
+from millpond.errors import InvalidConfig
 from millpond.tasks import App, Deadlock, JobFailed, JobFilter, TaskAdmin, current
 from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
-from millpond.testing import LocalCluster
-from millpond.wire.feature_levels import PREVIOUS_LEVEL
 from millpond.wire.jobs import LINE
-from millpond_broker.config import HOLD_VARIABLE
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 
@@ -298,15 +295,6 @@ async def test_a_burst_worker_runs_a_whole_line(real):
     async with real.app.running(burst=True) as worker:
         await asyncio.wait_for(worker.wait(), WAIT)
     assert (await batch.jobs[-1].ainfo()).state == "done"
-
-
-async def test_an_order_is_rejected_until_the_upgrade_is_final(monkeypatch, name):
-    monkeypatch.setenv(HOLD_VARIABLE, str(PREVIOUS_LEVEL))
-    async with LocalCluster(brokers=1) as cluster:
-        with closing(App(name, bootstrap=cluster.bootstrap)) as app:
-            await app.task(name="buy", unique=True)(lambda order: None).aenqueue("has no order=")
-            with pytest.raises(UnsupportedFormat, match="order="):
-                await app.task(name="send", order="all")(lambda: None).aenqueue()
 
 
 # --- deadlocks ------------------------------------------------------------------------------------------

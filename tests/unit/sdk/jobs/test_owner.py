@@ -159,15 +159,10 @@ async def test_a_line_goes_on_after_a_restore_has_it_and_its_jobs_at_different_m
     assert (await jobs.read(job)).phase == "open"
 
 
-@pytest.mark.parametrize(("knows_order", "awaited"), [(True, ""), (False, "value")])
-async def test_a_new_run_without_an_order_frees_the_value_unless_its_worker_is_older(
-    jobs, knows_order, awaited
-):
+async def test_a_new_run_without_an_order_frees_the_value(jobs):
     for job in ("first", "second"):
         await jobs.enqueue(replace(new_call(jobs, job), order="value"), is_named=False)
     delivery = Delivery("delivery", (await jobs.read("first")).call, 1)
     outcome = ReportedOutcome("snooze", jobs.port.now_ms())
-    await ask(
-        jobs.port, Continue("first", delivery, new_call(jobs, "next"), outcome, knows_order=knows_order)
-    )
-    assert (await jobs.read("second")).awaited_line == awaited
+    await ask(jobs.port, Continue("first", delivery, new_call(jobs, "next"), outcome))
+    assert (await jobs.read("second")).awaited_line == ""

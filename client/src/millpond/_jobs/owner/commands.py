@@ -241,9 +241,6 @@ class Begin(_Command, frozen=True):
     """Whether to store the start even if the job is plain. A job without retries needs that (rule Q6)."""
     starts_stored_since_ms: int | None = None
     """For a job without retries: since when every worker stores such starts (rule Q6)."""
-    is_graceful: bool = False
-    """Whether the job is graceful even before its first step. Only workers of feature level 26 ask for that.
-    """
     order: str = ""
     """The order value of a job whose caller did not know that its task has one (rule J21)."""
     lane: str = ""
@@ -304,7 +301,7 @@ class Continue(_Command, frozen=True):
     is_graceful: bool = False
     """Whether the successor's task has `graceful_cancel`. The job has begun, so that holds at once."""
     knows_order: bool = False
-    """False for a worker of feature level 26, whose successor lacks `order` even if its task has one."""
+    """Workers always set it, because an owner of feature level 27 would otherwise keep the job's `order`."""
 
 
 class Finish(_Command, frozen=True):

@@ -204,7 +204,7 @@ def begin(change: Change, command: Begin) -> Answer:
     # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
     was_graceful = owned_of(status).is_graceful
     has_begun_steps = was_graceful or status.is_undoing or status.call.is_resumed
-    is_graceful = command.is_graceful or (delivery.is_graceful and has_begun_steps)
+    is_graceful = delivery.is_graceful and has_begun_steps
     is_graceful |= status.is_undoing and was_graceful
     is_noted = status.owned is not None and status.owned.is_graceful == is_graceful
     if not is_noted and (is_graceful or not status.is_plain):
@@ -249,8 +249,7 @@ def _ended_before_start(change: Change, status: Status, command: Begin) -> Statu
     """Return the final status of a job that was cancelled or has expired while its message waited."""
     if status.is_cancel_requested:
         return cancelled(status, change.now_ms, may_have_run=command.may_have_run)
-    expects_cancellation = command.is_graceful or command.delivery.is_graceful
-    if status.needs_graceful_worker and not expects_cancellation:
+    if status.needs_graceful_worker and not command.delivery.is_graceful:
         return cancelled(status, change.now_ms, may_have_run=True)
     if has_expired(status.call, change.now_ms) and not command.delivery.is_redriven:
         return status.ended("expired", change.now_ms)
@@ -488,8 +487,6 @@ def continue_as(change: Change, command: Continue) -> Answer:
         return suspend(change, Suspend(command.job, delivery, at_once, command.outcome))
 
     change.require("start", successor)
-    if not command.knows_order:
-        successor = replace(successor, order=status.call.order)
     status = _with_steps(status, delivery.trace, delivery.baggage)
     steps = Steps.of(change, status)
     steps.append(entry for entry in command.outcome.entries if entry.kind == "message")

@@ -27,7 +27,7 @@ from millpond._jobs.status import JOB, STATES, JobInfo, State, Status, View, con
 from millpond.tasks._rules.describing import described
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask_all, call_in
-from millpond.tasks._rules.port import Port, Written, earlier_now_ms, undated_page
+from millpond.tasks._rules.port import Port, Written, earlier_now_ms
 from millpond.wire.errors import InvalidConfig
 
 LIST_MAX: Final = 10_000
@@ -177,7 +177,8 @@ async def _add_from_queue(port: Port, newest: _Newest, wanted: Selection, lane: 
     cursor = None
     while True:
         if place == "dead":  # failed jobs keep the positions that they have in the catalogs
-            page, cursor = await undated_page(port, lane, place, cursor)
+            dead = await port.page(lane, place, cursor)
+            page, cursor = [(found, 0) for found in dead.found], dead.cursor
         else:
             since_ms = 0 if newest.last is None else max(0, newest.last.enqueued_ms - CLOCKS_DIFFER_MS)
             page, cursor = await port.recent(lane, place, cursor, since_ms)

@@ -194,12 +194,6 @@ def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Pa
     return Page(found, withdraw, cursor)
 
 
-async def undated_page(port: Port, lane: str, place: Place, cursor: Any) -> tuple[list[Written], Any]:
-    """Stand in for `Port.recent` with `Port.page`, which leaves out no message."""
-    page = await port.page(lane, place, cursor)
-    return [(found, 0) for found in page.found], page.cursor
-
-
 async def peeked_queue_conditions(port: Port, lane: str, key: str) -> QueueConditions:
     """Return the conditions in a backend that does not list its workers: only their leases show them."""
     queue = queue_of(lane)

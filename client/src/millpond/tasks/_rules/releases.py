@@ -150,7 +150,7 @@ class Declarer:
         for release, stored in zip(living.values(), lists, strict=True):
             for other in _tasks_in(stored):
                 task = next((own[name] for name in (other.name, *other.aliases) if name in own), other)
-                has_lock = other.has_lock is not False and release.serves(other.queue)
+                has_lock = other.has_lock and release.serves(other.queue)
                 if has_lock and lane_of(other) != lane_of(task):
                     split.update((task.name, *task.aliases))
         return split

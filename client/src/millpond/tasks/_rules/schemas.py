@@ -68,8 +68,8 @@ class Declaration(TaskInfo, frozen=True, kw_only=True):
     """Whether the task's app has an outbox, so that an autoscaler has to keep a worker."""
     is_graceful: bool = False
     """Whether the task has `graceful_cancel`."""
-    has_lock: bool | None = None
-    """Whether the task has a limit of 1. None: its worker is of feature level 26, and does not say."""
+    has_lock: bool | None = False
+    """Whether the task has a limit of 1. A stored list may have null for a task that no worker serves."""
 
 
 class _Mismatch(NamedTuple):

@@ -36,7 +36,7 @@ from msgspec import Raw, msgpack
 from millpond._jobs.backend_types import Place
 from millpond._platform import system
 from millpond._platform.background import Tasks
-from millpond.tasks._rules.port import Page, Port, Written, page_of, undated_page
+from millpond.tasks._rules.port import Page, Port, Written, page_of
 from millpond.tasks.backends.base import LaneWorker, RealPort
 from millpond.tasks.backends.directory import DirectoryPort, Offsets
 from millpond.wire.errors import (
@@ -106,28 +106,11 @@ class SharedDirectory(RealPort):
     async def page(self, lane: str, place: Place, cursor: Offsets | None) -> Page:
         return page_of(self, lane, *await self.peek_after(lane, place, cursor))
 
-    async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
-        with suppress(UnsupportedFormat):  # the holder is of the previous release
-            return list(await self._call("unschedule_many", (lane, keys)))
-        return []
-
     async def recent(
-        self, lane: str, place: Place, cursor: tuple[bool, Offsets] | None, since_ms: int
-    ) -> tuple[list[Written], tuple[bool, Offsets] | None]:
-        """The cursor says whether the scan goes backward, which a holder of the previous release cannot."""
-        is_backward, offsets = cursor or (True, None)
-        if is_backward:
-            with suppress(UnsupportedFormat):
-                found, offsets = await self.recent_after(lane, place, offsets, since_ms)
-                return found, (True, offsets) if offsets else None
-            offsets = None
-        found, offsets = await undated_page(self, lane, place, offsets)
-        return found, (False, offsets) if offsets else None
-
-    async def written_ms(self, lane: str, key: str) -> int:
-        with suppress(UnsupportedFormat):
-            return int(await self._call("written_ms", (lane, key)))
-        return 0
+        self, lane: str, place: Place, cursor: Offsets | None, since_ms: int
+    ) -> tuple[list[Written], Offsets | None]:
+        found, offsets = await self.recent_after(lane, place, cursor, since_ms)
+        return found, offsets or None
 
     async def _call(self, name: str, arguments: tuple[Any, ...]) -> Any:
         """Run a call in this process if it is the holder, or else in the holder. If there is no holder, try
