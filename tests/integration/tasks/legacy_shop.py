@@ -58,8 +58,6 @@ if __name__ == "__main__":
     if action == "leave":
         asyncio.run(leave_jobs(shop, task))
         outcome = charged
-    elif action == "look":
-        outcome = shop.job("queued").info().state
     else:
         outcome = [cancel(shop.job(it)) for it in ALL]
     print(json.dumps(outcome), flush=True)

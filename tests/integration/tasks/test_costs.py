@@ -19,7 +19,6 @@ from millpond.tasks._rules.owner_client import call_in
 from millpond.tasks.backends import cluster, directory
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.backends.directory import DirectoryPort
-from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.schedules import PARTITIONS
 from tests.support.waiting import block_until, until
 

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import weakref
 from concurrent.futures import Future
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import pytest
 
@@ -18,6 +18,8 @@ import millpond
 from millpond.errors import BrokerNotReady, Forbidden
 from millpond.tasks import App, JobFailed, current
 from millpond.testing import LocalCluster
+from millpond_broker.storage.document import read_document, write_document
+from millpond_broker.storage.files import OsFiles
 from tests.integration.tasks import legacy_shop
 from tests.integration.tasks.conftest import working
 from tests.support.history import LEGACY, SOURCES, extract_source
@@ -115,31 +117,20 @@ async def test_a_pass_that_its_worker_has_given_up_does_not_retry_its_write(name
 
 
 @pytest.fixture
-def start_legacy(name, millpond_cluster, tmp_path):
-    """Starts an action of `legacy_shop` on the legacy SDK."""
+def legacy(name, millpond_cluster, tmp_path):
+    """Runs an action of `legacy_shop` on the legacy SDK, and returns its outcome."""
     extract_source(LEGACY, tmp_path)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(tmp_path / it) for it in SOURCES)}
-    with ExitStack() as stack:
 
-        def start(action, place=millpond_cluster.bootstrap):
-            command = [sys.executable, "-P", legacy_shop.__file__, name, place, action]
-            pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-            process = stack.enter_context(subprocess.Popen(command, env=environment, text=True, **pipes))
-            stack.callback(process.kill)
-            return process
+    def run(action):
+        command = [sys.executable, "-P", legacy_shop.__file__, name, millpond_cluster.bootstrap, action]
+        ended = subprocess.run(
+            command, env=environment, text=True, capture_output=True, timeout=90, check=False
+        )
+        assert ended.returncode == 0, ended.stderr
+        return json.loads(ended.stdout)
 
-        yield start
-
-
-def outcome_of(process):
-    output, errors = process.communicate("\n", timeout=90)
-    assert process.returncode == 0, errors
-    return json.loads(output)
-
-
-@pytest.fixture
-def legacy(start_legacy):
-    return lambda action: outcome_of(start_legacy(action))
+    return run
 
 
 def test_jobs_of_the_legacy_sdk_go_on_and_no_stored_step_runs_again(legacy, name, millpond_cluster):
@@ -153,19 +144,16 @@ def test_jobs_of_the_legacy_sdk_go_on_and_no_stored_step_runs_again(legacy, name
     assert sorted(charged) == sorted(legacy_shop.ALL)
 
 
-def test_the_legacy_sdk_opens_a_directory_only_without_owned_jobs(start_legacy, name, tmp_path):
-    """Rule J9."""
-    directory = str(tmp_path / "jobs")
-    with closing(App(name, directory=directory)) as app:
+def test_a_directory_of_layout_3_opens_with_its_owned_jobs(name, tmp_path):
+    with closing(App(name, directory=tmp_path)) as app:
         legacy_shop.declare(app, str).using(id="queued").enqueue("queued")
-    _, errors = start_legacy("look", directory).communicate(timeout=90)
-    assert "UnsupportedFormat" in errors
+    path = tmp_path / "state" / "identity"
+    write_document(OsFiles(), path, "identity", read_document(OsFiles(), path, "identity") | {"layout": 3})
 
-    with closing(App(name, directory=directory)) as app:
+    with closing(App(name, directory=tmp_path)) as app:
         legacy_shop.declare(app, str)
         with working(app):
-            app.job("queued").result(WAIT_SECONDS)
-    assert outcome_of(start_legacy("look", directory)) == "done"
+            assert app.job("queued").result(WAIT_SECONDS) == "queued"
 
 
 async def repair_messages_of(app, bootstrap):

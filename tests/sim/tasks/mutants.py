@@ -96,7 +96,7 @@ MUTANTS = {
         judge.ONE_ATTEMPT, running._without_unbegun_attempts, "status.holder is not None or ", ""
     ),
     "a job that never began is lost": Mutant(
-        judge.NOT_LOST, running._without_unbegun_attempts, "if since_ms is None:", "if True:"
+        judge.NOT_LOST, running._without_unbegun_attempts, "if was_begun:", "if True:"
     ),
 }
 STEP_MUTANTS = {

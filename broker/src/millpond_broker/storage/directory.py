@@ -30,11 +30,11 @@ from millpond_broker.storage.files import Files, Lock
 from millpond_broker.storage.replacing import remove_outputs
 
 LAYOUT: Final = 4
-"""The latest version of the directory layout. Directories with a greater version are refused."""
+"""The latest version of the directory layout. Directories with a greater version are refused. An embedded
+directory may have layout 3, which is read like LAYOUT_WITHOUT_JOURNAL.
+"""
 LAYOUT_WITH_FEATURE_LEVEL: Final = 4
 """The permanent layout of an identity that has the fields `feature_level` and `has_journal` (rule 74)."""
-LAYOUT_WITH_OWNED_JOBS: Final = 3
-"""The layout of an app's embedded state while it has records of the owner of jobs (rule J9)."""
 LAYOUT_WITH_JOURNAL: Final = 2
 """The layout from the journal's first record until a clean stop (rule 72)."""
 LAYOUT_WITHOUT_JOURNAL: Final = 1
@@ -120,11 +120,6 @@ class DataDirectory:
         return bool(identity.get("has_journal", identity["layout"] != LAYOUT_WITHOUT_JOURNAL))
 
     @property
-    def may_have_owned_jobs(self) -> bool:
-        """Whether `note_owned_jobs` has shut out older versions."""
-        return not self._is_in_doubt and self._identity["layout"] == LAYOUT_WITH_OWNED_JOBS
-
-    @property
     def feature_level(self) -> int:
         """The feature level that a version needs to open this directory; 0 if none is recorded."""
         return int(self._identity.get("feature_level", 0))
@@ -159,13 +154,6 @@ class DataDirectory:
                 self._update(files, has_journal=is_used)
             else:
                 self._update(files, layout=LAYOUT_WITH_JOURNAL if is_used else LAYOUT_WITHOUT_JOURNAL)
-
-    def note_owned_jobs(self, files: Files, *, has_some: bool) -> None:
-        """As `note_journal`, for the versions that would let owned jobs expire. It is only for embedded
-        queues, which have no journal.
-        """
-        with self._changing:
-            self._update(files, layout=LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL)
 
     def _update(self, files: Files, **fields: object) -> None:
         wanted = self._identity | fields

@@ -41,16 +41,14 @@ _TIME_MS_MAX: Final = 10**17
 _QUEUE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
 _LANE: Final = re.compile(rf"{_QUEUE_NAME.pattern}(\.task-[A-Za-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}})?")
 _OWNED: Final = "*"
-"""Begins the token inside an owned message. The status has the token without this prefix, so a legacy
-worker never takes the message for the one that the status names.
-"""
+"""Begins the token inside an owned message. The status has the token without this prefix."""
 _FIELD: Final = re.compile(r"\w+(\.\w+)*")
 
 
 class Claim(Struct, frozen=True, omit_defaults=True):
     """The condition on which a legacy SDK lets a message count: the versions of keys that its sender saw.
 
-    The message of an owned job has a claim that never holds, so that legacy workers give it back (rule J9).
+    The message of an owned job has a claim that never holds, which marks it as owned (rule J9).
     """
 
     version: int
@@ -87,7 +85,7 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     gets this pause, the pass has missed something, and the job goes on at once.
     """
     writer: str
-    """Always empty. Legacy SDKs name their pass here, and cannot decode a pause without the field."""
+    """Always empty. Processes of feature level 27 cannot decode a pause without the field."""
     channels: tuple[str, ...] = ()
     """A message on one of these channels wakes the job."""
     has_threads: bool = False

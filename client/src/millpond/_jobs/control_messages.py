@@ -1,9 +1,7 @@
 """Control messages: requests to workers that travel in a queue of jobs, and how to tell them from jobs.
 
-Today's SDK sends one kind: the tick of a schedule that is made at run time. Workers of feature level 10 would
-reject a new kind of message, so the tick names a task that no program has. Those workers turn it into a job,
-and leave that job for another release, as with any unknown task. Legacy SDKs have sent their repair
-messages in the same form (`tasks._unowned_format`).
+Today's SDK sends one kind: the tick of a schedule that is made at run time. It names a task that no program
+has. Legacy SDKs have sent their repair messages in the same form (`tasks._unowned_format`).
 
 `schedules` makes the ticks. `tasks.handling` and `attempts` recognize control messages with `purpose_of`.
 """

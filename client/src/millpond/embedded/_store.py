@@ -12,7 +12,6 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -193,7 +192,6 @@ class Store:
                 self.commits,
                 self.arrivals,
                 self.config.keys_max,
-                note_owned_jobs=partial(self._note_owned_jobs, has_some=True),
                 reserve=self.reserve,
                 open_days=OpenDays(files, self.path) if self._is_of_app else None,
             )
@@ -287,24 +285,7 @@ class Store:
                 self.work.close()
                 self.intake.take_in(is_last=True)
                 self.upkeep.stop()
-                may_admit_older_versions = self._have_owned_jobs_ended()
                 close_logs(self._partitions, self._inventory, self.path)
-                if may_admit_older_versions:
-                    self._note_owned_jobs(has_some=False)
-
-    def _have_owned_jobs_ended(self) -> bool:
-        """Whether the directory is marked as having owned jobs (rule J1), but has none any more. Removing the
-        mark lets older versions open the directory again.
-        """
-        if self.keys is None or not self._directory.may_have_owned_jobs:
-            return False
-        return not self.keys.may_have_owned_jobs()
-
-    def _note_owned_jobs(self, *, has_some: bool) -> None:
-        try:
-            self._directory.note_owned_jobs(self._files, has_some=has_some)
-        except OSError as error:
-            raise _storage_error(self.path, error) from error
 
     def _abandon_logs(self) -> None:
         for partition in self._partitions:

@@ -44,10 +44,6 @@ _ROUND_BYTES_MAX: Final = 256 << 10
 """The size at which a round of writes is cut off. It bounds batches, because reading one value takes as long
 as reading its whole batch.
 """
-_CLOSING_SECONDS: Final = 1.0
-"""How long a closing queue lets its index catch up, to learn whether it still has owned jobs. If it has none,
-older versions may open it again.
-"""
 
 
 class _Thread(threading.local):
@@ -68,18 +64,13 @@ class Keys:
         arrivals: Arrivals,
         keys_max: int,
         *,
-        note_owned_jobs: Callable[[], None],
         reserve: Reserve,
         open_days: OpenDays | None,
     ) -> None:
-        """`note_owned_jobs` durably marks the directory, so that versions without an owner of jobs refuse to
-        open it.
-
-        `open_days` is given only for the state of an app. That queue has one partition, whose lock also
+        """`open_days` is given only for the state of an app. That queue has one partition, whose lock also
         guards `open_days`.
         """
         self._open_days = open_days
-        self._note_owned_jobs = note_owned_jobs
         self._reserve = reserve
         self._partitions = partitions
         self._commits = commits
@@ -118,20 +109,6 @@ class Keys:
         """Return how far a partition's index has got. Compaction keeps the tombstones from there on."""
         generation, index = self._indexes[partition]
         return index.end if generation == partition.log.generation else 0
-
-    def may_have_owned_jobs(self) -> bool:
-        """Whether the queue may have jobs with an owner (rule J1). The answer is False only if all indexes
-        catch up within _CLOSING_SECONDS, and no current record has an owner's mark.
-        """
-        deadline = Deadline.after(time.monotonic(), _CLOSING_SECONDS)
-        try:
-            for partition in self._partitions:
-                with self._locked(partition, deadline) as index:
-                    if index.jobs.count:
-                        return True
-        except MillpondError:
-            return True
-        return False
 
     def partition_of(self, key: bytes) -> int:
         """Return the number of a key's partition."""
@@ -294,8 +271,6 @@ class Keys:
                     check_space=self._reserve.check,
                 )
             writes = change(self._records)
-            if index.jobs.count or any(write.mark is not None for write in writes):
-                self._note_owned_jobs()
             if writes:
                 appended = partition.append_locked([job_batch_of(writes, _now_ms())])
                 self._records.appended(writes, appended.base_offset)

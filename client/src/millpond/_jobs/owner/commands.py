@@ -240,7 +240,9 @@ class Begin(_Command, frozen=True):
     stores_start: bool = False
     """Whether to store the start even if the job is plain. A job without retries needs that (rule Q6)."""
     starts_stored_since_ms: int | None = None
-    """For a job without retries: since when every worker stores such starts (rule Q6)."""
+    """Workers send 0 with a later attempt of such a job, because an owner of feature level 27 would otherwise
+    count the attempts that never began.
+    """
     order: str = ""
     """The order value of a job whose caller did not know that its task has one (rule J21)."""
     lane: str = ""

@@ -69,10 +69,9 @@ def save(change: Change, status: Status) -> Status:
     if status.has_history_inside and change.has(HEAD + run_of(status.call)):  # it is a key of its own again
         status = with_owned(status, journal=NULL)
     if status.owned is not None and status.may_still_run:
-        # After a conflict, a legacy SDK takes its write for done if the fields that it knows are as it
-        # wanted them. So each version differs in `finished_ms`, which such an SDK knows, and which means
-        # nothing while the job is unfinished (rule J9).
-        status = replace(status, finished_ms=max(change.now_ms, (status.finished_ms or 0) + 1))
+        # While a job is unfinished, this field is the latest time at which its record was written. It shows
+        # that a wait began while a clock was ahead (rule S5).
+        status = replace(status, finished_ms=max(change.now_ms, status.finished_ms or 0))
     effects, due_ms = effects_of(change, status)
     if effects:
         due_ms = 0

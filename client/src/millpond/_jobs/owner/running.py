@@ -277,20 +277,15 @@ def _without_unbegun_attempts(change: Change, status: Status, command: Begin) ->
     """Take off the attempts that the queue has counted for workers that died before they began the job (rule
     Q6).
     """
-    call = status.call
-    since_ms = command.starts_stored_since_ms
-    if since_ms is None:
+    unbegun = command.delivery.attempt - 1
+    if not (command.stores_start and unbegun):
         return status
     was_begun = status.holder is not None or status.attempts > status.earlier_attempts
     if was_begun:
         return status
-    if not status.has_owned_message:
-        # Here a missing start proves nothing if its status may have expired, or a legacy worker may have
-        # had the job.
-        may_be_forgotten = change.now_ms >= remembered_ms(call)
-        if may_be_forgotten or call.runnable_ms <= since_ms:
-            return status
-    unbegun = command.delivery.attempt - 1
+    may_be_forgotten = not status.has_owned_message and change.now_ms >= remembered_ms(status.call)
+    if may_be_forgotten:  # a missing start then proves nothing
+        return status
     return replace(status, unbegun_attempts=unbegun, earlier_attempts=status.earlier_attempts - unbegun)
 
 

@@ -49,7 +49,6 @@ from millpond.tasks._rules.leftovers import keep_unread
 from millpond.tasks._rules.owner_client import ask, ask_each
 from millpond.tasks._rules.passes import Admission, TimedPage
 from millpond.tasks._rules.port import Lease
-from millpond.tasks._rules.releases import last_unstored_start_ms
 from millpond.tasks._rules.schedules import run_schedule
 from millpond.tasks._rules.ticks import enqueue_run
 from millpond.tasks._unowned_format import claims, repair_messages
@@ -240,9 +239,7 @@ class Attempts:
             if status is None or _is_open_and_plain(status):
                 return Admission(delivery, status)
 
-        since_ms = None
-        if lacks_retries and lease.attempt > 1:  # legacy workers store no starts
-            since_ms = await last_unstored_start_ms(port)
+        since_ms = 0 if lacks_retries and lease.attempt > 1 else None
         to_send = delivery
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))

@@ -25,16 +25,12 @@ from millpond.wire.clocks import is_ahead
 
 DEPLOYS_KEY: Final = "deploys"
 """The key of `Deploys`."""
-STORES_STARTS: Final = "s-"
-"""Begins the name of a release whose workers store the start of a job without retries (rule Q6). Those of a
-legacy SDK did not.
+RELEASE_PREFIX: Final = "s-"
+"""Begins the name of each release. Without it, workers of feature level 27 would take the release for one
+that stores no starts (rule Q6).
 """
 GONE_MS: Final = 120_000
 """After this time without a word, a worker counts as dead."""
-UNHEARD_MS: Final = 2 * GONE_MS
-"""How long after its release was last heard a worker may still have begun a job, whatever the clocks differ
-by.
-"""
 BEAT_MS: Final = 20_000
 """How often a worker says that its release still runs."""
 SETTLE_MS: Final = 600_000
@@ -123,15 +119,6 @@ class Deploys(Struct, omit_defaults=True):
     """Rises whenever workers have to declare again."""
     earlier_ms: int = 0
     """When a worker of an earlier millpond has last declared."""
-    unstored_starts_ms: int = 0
-    """The latest `last_unstored_start_ms`, which outlasts the speakers that it was taken from."""
-
-    @property
-    def last_unstored_start_ms(self) -> int:
-        """Until when a worker may have begun a job without retries, and not stored that."""
-        older = [release for name, release in self.releases.items() if not name.startswith(STORES_STARTS)]
-        times = [at_ms + UNHEARD_MS for release in older for at_ms in release.speakers.values()]
-        return max([self.unstored_starts_ms, *times])
 
     @property
     def wanted(self) -> list[str]:
@@ -167,7 +154,6 @@ class Deploys(Struct, omit_defaults=True):
         """Note that a worker of the release `name` lives. Returns whether the worker is a speaker of that
         release.
         """
-        self.unstored_starts_ms = self.last_unstored_start_ms
         speakers = self.releases.setdefault(name, Release(queues)).speakers
         if not is_start:
             self._excuse_outage(now_ms)

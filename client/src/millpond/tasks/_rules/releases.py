@@ -20,8 +20,7 @@ from millpond.tasks._rules.deploys import (
     BEAT_MS,
     DEPLOYS_KEY,
     GONE_MS,
-    STORES_STARTS,
-    UNHEARD_MS,
+    RELEASE_PREFIX,
     Deploys,
     first_name,
 )
@@ -47,7 +46,6 @@ _TASKS: Final = "tasks"
 class _Earlier(Struct):
     """What workers of feature level 10 have stored. `current` has the schedules of their last release."""
 
-    seen_ms: dict[str, int] = {}
     declared_ms: int = 0
     current: list[str] = []
 
@@ -56,13 +54,6 @@ _decode_deploys: Final = json.Decoder(Deploys).decode
 _decode_earlier: Final = json.Decoder(_Earlier).decode
 _decode_infos: Final = json.Decoder(list[TaskInfo]).decode
 _decode_tasks: Final = json.Decoder(list[Declaration]).decode
-
-
-async def last_unstored_start_ms(port: Port) -> int:
-    """Return until when a worker of a legacy SDK may have begun a job, and not stored that."""
-    deploys, earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
-    seen_ms = max(_decode_earlier(earlier.value or b"{}").seen_ms.values(), default=0)
-    return max(_decode_deploys(deploys.value or b"{}").last_unstored_start_ms, seen_ms + UNHEARD_MS)
 
 
 class Declarer:
@@ -82,7 +73,7 @@ class Declarer:
     ) -> None:
         self._port = port
         self._queues = None if queues is None else sorted(queues)
-        self._code = STORES_STARTS + code
+        self._code = RELEASE_PREFIX + code
         self._release = ""
         self._worker = port.new_id()
         self._tasks = tasks

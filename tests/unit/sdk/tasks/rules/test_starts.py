@@ -5,16 +5,12 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import pytest
-from msgspec import json
 
-from millpond._jobs.backend_types import Put
 from millpond._jobs.call import Options, call_of, decode_call
 from millpond._jobs.status import JOB, remembered_ms
 from millpond.tasks import App
 from millpond.tasks._rules.attempts import AttemptOutcome, Attempts
-from millpond.tasks._rules.deploys import UNHEARD_MS, Deploys
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.releases import Declarer
 from millpond.tasks._working.failures import failures_of
 from millpond.tasks.app import apps
 from millpond.tasks.backends.memory import Clock, MemoryPort
@@ -91,23 +87,6 @@ async def test_a_job_whose_status_may_have_expired_does_not_run(shop):
     shop.port.clock.now_ms = remembered_ms(shop.call)
     await shop.finish()
     assert shop.runs == []
-
-
-@pytest.mark.parametrize(("later_ms", "runs"), [(UNHEARD_MS, []), (UNHEARD_MS + 1, [1])])
-@pytest.mark.parametrize("key", ["deploys", "releases"])
-async def test_a_job_that_a_worker_of_an_earlier_millpond_may_have_had_does_not_run(
-    shop, key, later_ms, runs
-):
-    port, deploys = shop.port, Deploys()
-    deploys.hear("old", None, "worker", port.now_ms(), is_start=True)
-    heard = deploys if key == "deploys" else {"seen_ms": {"old": port.now_ms()}}
-    await port.put([Put(key, json.encode(heard), None)])
-    port.clock.now_ms += later_ms
-    await shop.enqueue()
-    shop.lose_prefetched()
-    await Declarer(port, "new", [], None, print).declare()  # which forgets the old worker
-    await shop.finish()
-    assert shop.runs == runs
 
 
 async def test_a_retried_job_does_not_run_again_if_its_worker_dies_after_storing_its_failure(shop):
