@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import Options, TaskCall, call_of, decode_call
 from millpond._jobs.history import Entry
-from millpond._jobs.output.lines import parse_cursor
+from millpond._jobs.output.encoding import parse_cursor
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import Status
 from millpond.backup import back_up, restore

@@ -12,7 +12,7 @@ from millpond._jobs.owner import (
     batches,
     effects,
     finalizing,
-    lines,
+    ordering,
     output,
     records,
     running,
@@ -168,9 +168,9 @@ ORDER_MUTANTS = {
     "a chain of waits counts as a cycle": Mutant(
         ordered.NO_CYCLE, deadlocks._search, "status.call.id == waiter", "node.ticket"
     ),
-    "a check drops a lent ticket": Mutant(ordered.LENT, lines.turn, 'it.state == "lent"', "False"),
+    "a check drops a lent ticket": Mutant(ordered.LENT, ordering.turn, 'it.state == "lent"', "False"),
     "a ticket without a job stays": Mutant(
-        ordered.ENDS, lines.turn_answered, "_remove(change, key, command.ticket)", "pass"
+        ordered.ENDS, ordering.turn_answered, "_remove(change, key, command.ticket)", "pass"
     ),
 }
 

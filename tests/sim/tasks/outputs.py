@@ -14,7 +14,7 @@ from unittest.mock import patch
 from msgspec import Raw, json
 
 from millpond._jobs.history import Entry
-from millpond._jobs.output.lines import Note, parse_cursor
+from millpond._jobs.output.encoding import Note, parse_cursor
 from millpond._jobs.output.stored import CHUNK, OUTPUT
 from millpond._jobs.owner import output
 from millpond.errors import InvalidRequest, MillpondError, OperationTimeout

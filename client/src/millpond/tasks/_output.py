@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Self
 
-from millpond._jobs.output.lines import parse_cursor
+from millpond._jobs.output.encoding import parse_cursor
 from millpond._jobs.status import State
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.output_reading import OutputItem, OutputReader

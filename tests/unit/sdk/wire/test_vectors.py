@@ -7,7 +7,7 @@ import pytest
 from msgspec import Raw
 
 from millpond._jobs.call import TaskInfo, key_of
-from millpond._jobs.output.lines import Note, decode_line, first_cursor
+from millpond._jobs.output.encoding import Note, decode_line, first_cursor
 from millpond._jobs.output.stored import decode_output
 from millpond.tasks._rules.schemas import Declaration, check_types
 from millpond.wire.companions import companion_id

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Raw, Struct, json
 
-from millpond._jobs.output.lines import Cursor
+from millpond._jobs.output.encoding import Cursor
 
 OUTPUT: Final = "output:"
 """The prefix of the keys of heads."""

@@ -7,7 +7,7 @@ a `Change`, and returns the answer. What has to happen elsewhere follows from th
 - `commands` has all commands and answers, and `machine` the table of their handlers.
 - `starting` and `unique` make a job, `running` has what workers do with it, and `finalizing` ends it.
 - `steps` and `channels` keep a job's history, and `batches` counts the jobs that it waits for.
-- `lines` keeps the jobs with one `order` value in order.
+- `ordering` keeps the jobs with one `order` value in order.
 - `output` keeps what a job emits.
 - `records` has the transitions that these share. Its functions return a new `Status`; only `save` writes.
 - `catalog` lists jobs.

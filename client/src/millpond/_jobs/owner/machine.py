@@ -20,7 +20,7 @@ from millpond._jobs.owner import (
     batches,
     catalog,
     finalizing,
-    lines,
+    ordering,
     output,
     running,
     starting,
@@ -204,7 +204,7 @@ def effects_for(change: Change, key: str) -> Sequence[Effect]:
     if key in change.written:
         return change.written[key].effects
     if key.startswith(LINE):
-        return lines.effects_of_line(change, key, is_check=False)
+        return ordering.effects_of_line(change, key, is_check=False)
     if not key.startswith(JOB):
         return []
     status = load(change, key.removeprefix(JOB))
@@ -219,7 +219,7 @@ def checks_for(change: Change, key: str) -> list[Effect]:
     Raises Cold and ValueError.
     """
     if key.startswith(LINE):
-        return lines.effects_of_line(change, key, is_check=True)
+        return ordering.effects_of_line(change, key, is_check=True)
     status = load(change, key.removeprefix(JOB))
     if status is None or status.is_final:
         return []
@@ -300,7 +300,7 @@ def _performed(change: Change, performed: Performed) -> None:
     """Store the outcome of an effect, unless the job has changed so that it no longer matters."""
     key, effect, outcome = performed
     if isinstance(effect, Send) and isinstance(turn := effect.commands[0], c.Turn):
-        lines.turn_answered(change, key, turn, outcome)
+        ordering.turn_answered(change, key, turn, outcome)
         return
     status = load(change, key.removeprefix(JOB))
     if status is None:
@@ -395,7 +395,7 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
         case c.Free():
             save(change, with_owned(status, grant=""))
         case c.Join() | c.Leave() | c.Reclaim():
-            save(change, lines.after_answer(status, command))
+            save(change, ordering.after_answer(status, command))
         case c.MemberEnded():
             save(change, without_watcher(status, command.watcher))
         case c.Cancel():
@@ -473,10 +473,10 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Recall: starting.recall,
     c.Take: unique.take,
     c.Free: unique.free,
-    c.Join: lines.join,
-    c.Leave: lines.leave,
-    c.Reclaim: lines.reclaim,
-    c.Turn: lines.turn,
+    c.Join: ordering.join,
+    c.Leave: ordering.leave,
+    c.Reclaim: ordering.reclaim,
+    c.Turn: ordering.turn,
     c.Begin: running.begin,
     c.Store: running.store,
     c.Emit: running.emit,

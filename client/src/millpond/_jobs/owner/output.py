@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import encode
 from millpond._jobs.history import digest_of, run_of
-from millpond._jobs.output.lines import Note, first_cursor, note_line
+from millpond._jobs.output.encoding import Note, first_cursor, note_line
 from millpond._jobs.output.stored import CHUNK, OUTPUT, Chunk, Output, decode_lines, decode_output
 from millpond._jobs.owner.change import Change
 from millpond._jobs.owner.commands import Emit

@@ -15,7 +15,7 @@ from millpond._jobs.call import lent_line
 from millpond._jobs.history import Entry, JobHistory
 from millpond._jobs.ids import id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Cancel, Enqueue
-from millpond._jobs.owner.lines import decode_line
+from millpond._jobs.owner.ordering import decode_line
 from millpond._jobs.owner.records import WATCHERS_MAX, line_of, owned_of
 from millpond._jobs.status import Status, decode_status
 from millpond.tasks._raised import Deadlock

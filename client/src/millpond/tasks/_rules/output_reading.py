@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Raw, json
 
 from millpond._jobs.backend_types import Stored
-from millpond._jobs.output.lines import CURSOR_TEXT, Cursor, Line, Note, decode_line, first_cursor
+from millpond._jobs.output.encoding import CURSOR_TEXT, Cursor, Line, Note, decode_line, first_cursor
 from millpond._jobs.output.stored import Output, decode_lines, decode_output
 from millpond._jobs.status import FINAL, State, Status
 from millpond.tasks._rules.jobs import Jobs

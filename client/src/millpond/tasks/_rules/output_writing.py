@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Raw
 
 from millpond._jobs.history import JobHistory
-from millpond._jobs.output.lines import Line, Note, item_line, note_line
+from millpond._jobs.output.encoding import Line, Note, item_line, note_line
 from millpond.wire.errors import InvalidRequest
 
 OUTPUT_BYTES_MAX: Final = 16 << 20

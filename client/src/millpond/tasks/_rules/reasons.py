@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond._core.wording import counted, duration
 from millpond._jobs.backend_types import Found
 from millpond._jobs.call import Pause, TaskCall, queue_of
-from millpond._jobs.owner.lines import decode_line
+from millpond._jobs.owner.ordering import decode_line
 from millpond._jobs.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond.tasks._rules.port import QueueConditions
 
