@@ -18,7 +18,7 @@ from millpond.errors import OperationTimeout
 from millpond.tasks import App, Snooze, current
 from millpond.tasks._rules.attempts import Attempts
 from millpond.tasks._working import listeners, unreported
-from millpond.tasks._working.abandoned import detached_lease
+from millpond.testing import message
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
 from tests.integration.tasks.programs import program
@@ -109,7 +109,8 @@ def test_a_final_failure_is_told_once_if_its_worker_loses_the_lease(real, return
         lease.release()
         if returns:  # a broker confirms the rejection of what is a dead letter already
             await until(lambda: heard)
-            await settle(attempts, call, late := detached_lease(lease), status, ended._replace(lease=late))
+            late = message(None, attempt=lease.attempt)
+            await settle(attempts, call, late, status, ended._replace(lease=late))
         return status
 
     monkeypatch.setattr(Attempts, "_settle", cut_off)

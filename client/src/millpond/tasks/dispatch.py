@@ -42,12 +42,12 @@ from millpond.tasks import body
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._failure import FailedAttempt
-from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, Ended
+from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, DetachedLease, Ended
 from millpond.tasks._rules.describing import progress_key, start_key
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps import emitting
-from millpond.tasks._working.abandoned import REMARK, detached_lease, was_abandoned
+from millpond.tasks._working.abandoned import REMARK, was_abandoned
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.bulk import BulkLane, Seat
 from millpond.tasks._working.executors import is_at_work
@@ -309,7 +309,7 @@ class Dispatch:
             message.ack()
             return
         if message.is_deferred:  # the body still runs, so its message must stay unsettled: see `abandoned`
-            ended = ended._replace(lease=detached_lease(message), is_abandoned=True)
+            ended = ended._replace(lease=DetachedLease.of(message))
         message.defer()  # a writer settles it
         self._to_store.append(ended)
         self._unstored += 1

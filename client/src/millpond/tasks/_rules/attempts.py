@@ -20,6 +20,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
+from millpond._core.worker.messages import LocalHolder, Message
 from millpond._jobs.backend_types import Put
 from millpond._jobs.call import NULL, Pause, TaskCall, TaskInfo
 from millpond._jobs.control_messages import purpose_of
@@ -55,6 +56,7 @@ from millpond.tasks._unowned_format import claims, repair_messages
 from millpond.tasks._unowned_format.guards import Guards
 from millpond.tasks._unowned_format.members import count_legacy_members
 from millpond.wire.errors import InvalidRequest, LeaseLost, UnknownJob
+from millpond.wire.records.record import NO_HEADERS
 from millpond.wire.trace_context import TraceContext
 
 UNRUNNABLE_WAIT_SECONDS: Final = (1.0, 30.0)
@@ -130,8 +132,17 @@ class Ended(NamedTuple):
     wait_s: float | None
     """The wait before the next attempt after an error. None if there is none."""
     now_ms: int
-    is_abandoned: bool = False
-    """Whether the body still runs, so that `lease` reaches no queue."""
+
+
+class DetachedLease(Message[None, None]):
+    """Stands for the lease of an attempt whose body still runs. Settling it reaches no queue."""
+
+    @classmethod
+    def of(cls, lease: Lease) -> DetachedLease:
+        """Return one with the attempt number of the real lease."""
+        detached = cls("", 0, 0, 0, None, None, NO_HEADERS)
+        detached.lease = LocalHolder(lease.attempt - 1)
+        return detached
 
 
 Failing = Callable[[Status, Ended | None], AbstractAsyncContextManager[None]]
@@ -429,7 +440,7 @@ class Attempts:
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
                 async with self._failing(status, ended):
-                    is_dead = lease.outcome == "reject" and not (ended and ended.is_abandoned)
+                    is_dead = lease.outcome == "reject" and not isinstance(lease, DetachedLease)
                     status = await self._report_rejection(answer.status, lease, is_dead=is_dead)
                 if status.is_final:
                     await count_legacy_members(self._port, [status])

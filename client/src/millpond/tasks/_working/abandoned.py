@@ -12,11 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from millpond._core.worker.messages import LocalHolder, Message
 from millpond._jobs.status import Status
 from millpond.tasks._rules.attempts import wait_after
 from millpond.tasks._rules.port import Lease
-from millpond.wire.records.record import NO_HEADERS
 
 REMARK: Final = ", and still ran when its worker stopped"
 """The end of an abandoned attempt's error message, by which the next worker recognises it. Workers of all
@@ -24,13 +22,6 @@ versions have to agree on this text.
 """
 EARLY_SECONDS: Final = 1.0
 """How early a retry may begin, since the clocks of workers differ."""
-
-
-def detached_lease(lease: Lease) -> Lease:
-    """Return a lease with the same attempt number whose settling reaches no queue."""
-    message: Message[None, None] = Message("", 0, 0, 0, None, None, NO_HEADERS)
-    message.lease = LocalHolder(lease.attempt - 1)
-    return message
 
 
 def was_abandoned(status: Status | None) -> bool:
