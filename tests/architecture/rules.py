@@ -89,8 +89,8 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.tasks": _SDK,
         "millpond.sentry": _SDK,
         "millpond.pydantic_ai": _SDK,
-        "millpond.sqlalchemy": _SDK,
         "millpond.embedded": Unit("embedded", 7),
+        "millpond.sqlalchemy": Unit("sqlalchemy", 8),
         "millpond.cli": Unit("cli", 9),
         "millpond.django": Unit("django", 10),
         "millpond.celery": Unit("celery", 10),
@@ -431,6 +431,15 @@ class Module:
                 for alias in node.names:
                     yield Import(f"{base}.{alias.name}", node.lineno, is_lazy)
 
+    @cached_property
+    def dynamic_imports(self) -> Sequence[Import]:
+        """The calls of `import_module` with a literal name."""
+        return tuple(
+            Import(node.args[0].value, node.lineno, lazy=True)
+            for node in self.all_of(ast.Call)
+            if self.origin(node.func) == "importlib.import_module" and isinstance(node.args[0], ast.Constant)
+        )
+
     def _base(self, node: ast.ImportFrom) -> str:
         if not node.level:
             return node.module or ""
@@ -510,7 +519,7 @@ def check_layers(module: Module) -> list[str]:
         return [module.at(1, f"{module.name} has no layer: give it a line in UNITS")]
     return [
         module.at(found.line, finding)
-        for found in module.imports
+        for found in (*module.imports, *module.dynamic_imports)
         if (finding := _layer_finding(module.name, own, found)) is not None
     ]
 

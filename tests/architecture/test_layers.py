@@ -100,6 +100,7 @@ WIRE = "client/src/millpond/wire/x.py"
 SDK_CORE = "client/src/millpond/_core/x.py"
 JOBS = "client/src/millpond/_jobs/x.py"
 TRANSPORT = "client/src/millpond/_transport/x.py"
+TASKS = "client/src/millpond/tasks/x.py"
 PRODUCER = "client/src/millpond/producer.py"
 EMBEDDED = "client/src/millpond/embedded/x.py"
 CLI = "client/src/millpond/cli/x.py"
@@ -124,6 +125,8 @@ PLANTED: list[tuple[Check, str, str]] = [
     (rules.check_layers, "client/src/millpond/wire/__init__.py", "from .. import errors"),
     (rules.check_layers, SDK_CORE, "from millpond._transport import call"),
     (rules.check_layers, PRODUCER, "from millpond.cli import main"),
+    (rules.check_layers, TASKS, "from millpond.sqlalchemy import InOutbox"),
+    (rules.check_layers, TASKS, "import importlib\nx = importlib.import_module('millpond.sqlalchemy')"),
     (rules.check_layers, CORE, "from millpond_broker.storage import log"),
     (rules.check_layers, STORAGE, "from millpond_broker import replication as runtime"),
     (rules.check_layers, STORAGE, "import millpond_broker.metadata"),

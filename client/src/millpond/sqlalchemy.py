@@ -166,6 +166,9 @@ class _Outbox(Outbox):
     async def acall(self, work: Callable[[], T]) -> T:
         return await greenlet_spawn(work) if self.is_async else work()
 
+    def deferral_in(self, session: object, /) -> InOutbox:
+        return InOutbox(self.app, session)
+
 
 class InOutbox:
     """The `Deferral` for a session or a connection, which may be asynchronous."""
@@ -177,9 +180,6 @@ class InOutbox:
             reason = f"must be a session or a connection, which has a transaction, not {session!r}"
             raise InvalidConfig(key="outbox", reason=reason)
         self._outboxes = [each for each in app.outboxes if isinstance(each, _Outbox)]
-        if not self._outboxes:
-            reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for app {app.name} first"
-            raise InvalidConfig(key="outbox", reason=reason)
         self._app = app
         self._session = session
 

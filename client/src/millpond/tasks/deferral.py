@@ -1,8 +1,8 @@
 """Holds jobs back until a database transaction commits: by default in Django, and otherwise for
 `using(after_commit=…)` and `using(outbox=…)`.
 
-`task` passes such jobs to a `Deferral`. `millpond.django` and `millpond.sqlalchemy` implement that, and are
-imported only when they are asked for.
+`task` passes such jobs to a `Deferral`. `millpond.django` and `millpond.sqlalchemy` implement that. The
+first is imported only when it is asked for, and the second is reached through the app's outboxes.
 
 The arguments are checked and the id is chosen at `enqueue`, and a `delay` counts from then. A signal to a job
 in an outbox raises UnknownJob until its row is relayed.
@@ -116,11 +116,20 @@ def deferral_of(app: App, after_commit: object, outbox: object) -> Deferral | Li
     elif _is_of_django(outbox):
         deferral = import_module(_DJANGO).InOutbox(app, outbox)
     elif _is_of(outbox, "sqlalchemy"):
-        deferral = import_module("millpond.sqlalchemy").InOutbox(app, outbox)
+        deferral = _deferral_in(app, outbox)
     else:
         kinds = "a connection or database alias of Django, or a session or connection of SQLAlchemy"
         raise InvalidConfig(key="outbox", reason=f"must be {kinds}, not {outbox!r}")
     return deferral
+
+
+def _deferral_in(app: App, session: object) -> Deferral:
+    """Return the deferral for a session or connection of SQLAlchemy. Raises InvalidConfig."""
+    for outbox in app.outboxes:
+        if (deferral := outbox.deferral_in(session)) is not None:
+            return deferral
+    reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for app {app.name} first"
+    raise InvalidConfig(key="outbox", reason=reason)
 
 
 def _is_of_django(connection: object) -> bool:

@@ -26,7 +26,7 @@ from millpond._core.worker.messages import reason_of
 from millpond._platform.background import Tasks
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.leftovers import keep_rejected
-from millpond.tasks.deferral import has_chosen_id
+from millpond.tasks.deferral import Deferral, has_chosen_id
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import InvalidRequest, MillpondError
@@ -102,6 +102,10 @@ class Outbox(ABC):
     @abstractmethod
     async def acall(self, work: Callable[[], T]) -> T:
         """Call methods from a coroutine."""
+
+    def deferral_in(self, _session: object, /) -> Deferral | None:
+        """Return the deferral for a SQLAlchemy session, or None if this outbox is not SQLAlchemy's."""
+        return None
 
     def close(self) -> None:  # noqa: B027 - a pool of connections needs nothing
         """Close this thread's connection."""
