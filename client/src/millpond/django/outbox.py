@@ -42,7 +42,7 @@ class DjangoOutbox(Outbox):
         try:
             self._table.bulk_create(rows, 500)
         except DatabaseError as error:
-            if isinstance(error, ProgrammingError) or "no such table" in str(error):
+            if _may_lack_table(error):
                 reason = f"run `manage.py migrate millpond --database {self.alias}` first: {error}"
                 raise InvalidConfig(key="outbox", reason=reason) from error
             raise
@@ -99,3 +99,9 @@ class DjangoOutbox(Outbox):
 
     def close(self) -> None:
         connections[self.alias].close()
+
+
+def _may_lack_table(error: DatabaseError) -> bool:
+    """Whether the database has rejected the statement itself. SQLite has only its generic code for that."""
+    sqlite_code = getattr(error.__cause__, "sqlite_errorname", None)
+    return isinstance(error, ProgrammingError) or sqlite_code == "SQLITE_ERROR"

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from asgiref.sync import AsyncToSync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 
 from millpond.tasks import App, Prepared, Task, session
-from millpond.tasks._databases import is_in_test_case, is_in_transaction
+from millpond.tasks._databases import blocked_thread, is_in_test_case, is_in_transaction
 from millpond.tasks.deferral import Deferred
 from millpond.tasks.outbox import ROWS_MAX, order_in
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
@@ -54,8 +54,7 @@ class _AtCommit:
 
     def _check(self) -> None:
         # Other threads may wait for the commit, except for the one on which `async_to_sync` makes it wait.
-        blocked = getattr(getattr(AsyncToSync.executors, "current", None), "_work_thread", None)
-        is_own = self._thread in (threading.current_thread(), blocked)
+        is_own = self._thread is threading.current_thread() or self._thread is blocked_thread()
         if is_own and is_in_transaction(self._connection) and self in _waiting_hooks(self._connection):
             raise InvalidRequest(
                 reason=f"job {self.jobs.prepared[0].id} exists only once this transaction has committed."

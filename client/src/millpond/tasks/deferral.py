@@ -16,7 +16,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from millpond.tasks._databases import django_transactions
+from millpond.tasks._databases import blocked_thread, django_transactions
 from millpond.tasks._rules.jobs import Enqueued
 from millpond.tasks.job import UNNOTED, job_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest
@@ -93,9 +93,9 @@ def default_deferral(task: Task[Any, Any]) -> Deferral | None:
 
 async def adefault_deferral(task: Task[Any, Any]) -> Deferral | None:
     """The same in a coroutine, which is inside a transaction only if `async_to_sync` has called it there."""
-    asgiref = sys.modules.get("asgiref.sync")
-    if asgiref is None or getattr(asgiref.AsyncToSync.executors, "current", None) is None:
+    if blocked_thread() is None:
         return None
+    asgiref = sys.modules["asgiref.sync"]
     deferral: Deferral | None = await asgiref.sync_to_async(default_deferral)(task)
     return deferral
 
