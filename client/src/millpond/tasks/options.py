@@ -132,10 +132,7 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     waits = checked_waits(options.get("retries", RETRIES))
     graceful: object = options.get("graceful_cancel", "explicit")
     if graceful != "explicit" and graceful is not False:
-        advice = "remove the option, and put the steps that clean up in `with current().undoing():`"
-        raise InvalidConfig(
-            key="graceful_cancel", reason=f"{graceful!r} is not 'explicit' or False; {advice}"
-        )
+        raise InvalidConfig(key="graceful_cancel", reason=f"{graceful!r} is not 'explicit' or False")
     fail_on = options.get("fail_on", ())
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
