@@ -52,21 +52,10 @@ def test_a_worker_deletes_its_empty_queue_and_a_later_task_creates_it_again(with
     with with_worker("--pool=solo", "--without-mingle", "-n", "one@shop", url=url, worker_direct=True) as app:
         assert result(task(app, "add", 1, 2, queue=OWN, priority=9)) == 3
     assert not [each for each in queue_topics(admin, name) if each.startswith(topic)]
-    bindings = exchanges.routes_of(session_of(Address.parse(url)), OWN.exchange.name).bindings
-    assert bindings == {(OWN.routing_key, OWN.name)}, "released senders need it"
+    assert not exchanges.routes_of(session_of(Address.parse(url)), OWN.exchange.name).bindings
     with make_app(url) as app:
         app.send_task("mail", exchange=OWN.exchange.name, routing_key=OWN.routing_key)
     assert admin.describe_queue(topic, name).ready == 1
-
-
-def test_beyond_the_bound_a_binding_goes_and_a_task_still_finds_its_queue(url, session, admin, monkeypatch):
-    monkeypatch.setattr(_direct_queues, "BINDINGS_MAX", 0)
-    with Connection(url) as connection, connection.Consumer([OWN], callbacks=[print]):
-        pass
-    assert not exchanges.routes_of(session, OWN.exchange.name).bindings
-    with make_app(url) as app:
-        app.send_task("mail", exchange=OWN.exchange.name, routing_key=OWN.routing_key)
-    assert admin.describe_queue(session.address.queue_topic(OWN.name), session.address.namespace).ready == 1
 
 
 @pytest.mark.parametrize("is_late", [False, True])

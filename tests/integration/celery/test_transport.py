@@ -4,7 +4,7 @@ import socket
 
 import pytest
 from celery import Celery
-from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu import Connection, Exchange, Producer, Queue
 
 from millpond.celery import _options, disconnect
 from millpond.celery.address import Address
@@ -12,7 +12,7 @@ from millpond.celery.exchanges import matches
 from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.wire.names import check_topic_name
-from tests.integration.celery.project import make_app, run_as_worker
+from tests.integration.celery.project import run_as_worker
 from tests.integration.celery.receiving import receive
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -196,28 +196,6 @@ def test_each_transport_option_without_effect_is_named_once(url, caplog):
 def test_a_prefix_that_is_no_text_is_refused():
     with pytest.raises(InvalidConfig, match="global_keyprefix"):
         Connection("millpond://", transport_options={"global_keyprefix": 7}).create_transport()
-
-
-@pytest.mark.parametrize(
-    "options", [{}, {"priority": 9}, {"countdown": 3600}, {"priority": 9, "countdown": 3600}], ids=str
-)
-def test_a_worker_with_a_prefix_warns_of_tasks_that_wait_without_it(url, connection, caplog, options):
-    def warns():
-        caplog.clear()
-        with connection.clone(transport_options={"global_keyprefix": "a:"}) as other:
-            receive(other, Queue("celery"), 0)
-        return "only a worker without global_keyprefix" in caplog.text
-
-    with make_app(url) as app:
-        assert not warns()
-        app.send_task("mail")
-        with Consumer(connection, [Queue("celery")], on_message=lambda _: None, prefetch_count=1):
-            connection.drain_events(timeout=WAIT_SECONDS)  # an old worker, which is busy from now on
-            assert not warns()
-            for _ in range(5):  # more than it reads ahead
-                app.send_task("mail", **options)
-            assert warns()
-        assert warns()
 
 
 def test_a_durable_queue_with_auto_delete_goes_when_its_consumer_leaves_it_empty(connection, admin, name):

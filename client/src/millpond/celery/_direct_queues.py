@@ -20,9 +20,6 @@ from millpond.celery.session import CelerySession
 from millpond.errors import Forbidden, UnknownTopic
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, TO_BE_REPLACED, companion
 
-BINDINGS_MAX: Final = 1000
-"""With more bindings than this in the exchange of `worker_direct`, a worker that stops removes its own."""
-
 _own: Final[dict[str, int]] = {}
 """The queues of workers, each with the id of its worker's main process."""
 _known_open: Final[set[str]] = set()
@@ -74,18 +71,13 @@ def delete_if_empty(session: CelerySession, queue: str) -> bool:
         reopen(session, queue)
 
 
-def limit_bindings(session: CelerySession, queue: str) -> None:
-    """Remove the binding of a deleted queue only if there are too many, as with ever new names of workers.
+def unbind(session: CelerySession, queue: str) -> None:
+    """Remove the binding of a deleted queue. Senders find a worker's own queue without one."""
 
-    Senders of earlier releases drop a task for which the exchange has no binding.
-    """
-
-    def limited(old: exchanges.Routes) -> exchanges.Routes:
-        if len(old.bindings) <= BINDINGS_MAX:
-            return old
+    def unbound(old: exchanges.Routes) -> exchanges.Routes:
         return old._replace(bindings=frozenset(each for each in old.bindings if each[1] != queue))
 
-    exchanges.change(session, WORKER_DIRECT_EXCHANGE.name, limited)
+    exchanges.change(session, WORKER_DIRECT_EXCHANGE.name, unbound)
 
 
 def _topics_of(session: CelerySession, queue: str) -> set[str]:

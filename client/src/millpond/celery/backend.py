@@ -238,8 +238,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         # generator, its shape is not known yet.
         if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
             header = self.app.GroupResult(group_id, results)
-            # Earlier releases read the shape from the saved group, which lasts only as long as a result.
-            header.save(backend=self)
             shape = ensure_bytes(self.encode({"result": header.as_tuple()}))
             self._with_table(lambda table: self._chord(table, group_id).set_shape(shape))
             # A nested group may report its own size and finish before Celery has sent the whole header.

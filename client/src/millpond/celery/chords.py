@@ -68,7 +68,7 @@ class Chord:
         self._table.set(self._shape_key, shape, ttl=self._ttl and 2 * self._ttl)
 
     def shape(self, other_key: bytes) -> bytes | None:
-        """Return how the members are nested. If that is not stored, fall back to the value of `other_key`."""
+        """Return how the members are nested. Earlier releases have stored that only under `other_key`."""
         return next((each.value for each in self._table.get_many([self._shape_key, other_key]) if each), None)
 
     def set_size(self, size: int) -> None:

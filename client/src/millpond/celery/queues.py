@@ -9,14 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from kombu.utils import json
 
 from millpond.celery import _private_parts
-from millpond.celery.session import CelerySession, log
+from millpond.celery.session import CelerySession
 from millpond.errors import Forbidden, UnknownGroup, UnknownTopic
 from millpond.receipts import Outcome
 from millpond.wire.fair import FAIR
@@ -65,18 +64,6 @@ def declare(session: CelerySession, queue: str) -> int:
             return found.ready
         _create(session, queue)
     return 0
-
-
-def warn_of_stranded(session: CelerySession, queue: str) -> None:
-    """Warn if tasks wait in the queue's topic without `global_keyprefix`. Older releases send them there."""
-    if not session.address.prefix:
-        return
-    admin = session.client.admin
-    topic = replace(session.address, prefix="").queue_topic(queue)
-    with suppress(Forbidden, UnknownTopic, UnknownGroup):
-        found = admin.describe_queue(topic, session.address.namespace)
-        if found.ready or found.waiting or admin.list_scheduled(topic, limit=1):
-            log.warning("%s has tasks that only a worker without global_keyprefix will run", topic)
 
 
 def _create(session: CelerySession, queue: str) -> None:

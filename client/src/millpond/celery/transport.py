@@ -267,7 +267,6 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             queues.declare(self._session, queue)
         if _direct_queues.is_own(queue) or (self._declared.get(queue) and not _has_tasks(queue)):
             self._expendable.add(queue)
-        queues.warn_of_stranded(self._session, queue)
         self._subscriptions[consumer_tag] = _Subscription(queue, no_ack, callback, None)
         self._replace_feed()
 
@@ -396,7 +395,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                         if not _direct_queues.is_own(queue := self._expendable.pop()):
                             self.queue_delete(queue, if_unused=True, if_empty=True)
                         elif _direct_queues.delete_if_empty(self._session, queue):
-                            _direct_queues.limit_bindings(self._session, queue)
+                            _direct_queues.unbind(self._session, queue)
         finally:
             super().close()
 
