@@ -116,16 +116,13 @@ async def test_all_brokers_advertise_one_balancer(tmp_path, monkeypatch) -> None
                 assert sorted(await values(client, "far")) == sorted(sent)
 
 
-@pytest.mark.parametrize("is_greeting_due", [True, False])
-async def test_a_batch_without_an_answer_is_not_sent_on_a_stream_that_is_refused(
-    tmp_path, is_greeting_due
-) -> None:
+async def test_a_batch_without_an_answer_is_not_sent_on_a_stream_that_is_refused(tmp_path) -> None:
     async with serving(tmp_path) as served, millpond.connect(served.address) as client:
         await client.admin.create_topic("t", partitions=1)
         connection = client.connection
         topic = await connection.topic("t", connection.deadline(None))
         async with linked(served.address) as misled:
-            misled.broker_id, misled.greeting = 2, {"Produce"} if is_greeting_due else set()
+            misled.broker_id = 2
             link = connection.link
             connection.link = lambda where: misled if where == 1 else link(where)
             with pytest.raises(ClusterUnavailable, match="another broker"):

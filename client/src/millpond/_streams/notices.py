@@ -37,7 +37,7 @@ PROBE: Final = b"\0probe"
 ALIVE: Final = b"\0alive"
 """A broker's sign of life. As a stream's first message it is a *greeting*: the broker knows these notices."""
 GREETING_METHODS: Final = frozenset({"Produce", "Use"})
-"""A broker that begins a metadata watch with a greeting also greets on the streams of these methods."""
+"""The bidirectional streams that a broker begins with a greeting."""
 
 _OFFER: Final = struct.Struct(f">6sH{TICKET_BYTES}s{TICKET_BYTES}s")
 

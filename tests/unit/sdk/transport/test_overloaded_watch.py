@@ -23,7 +23,6 @@ async def test_a_search_gets_more_time_after_a_pause_that_ended_late(late_s, all
         aliases=Aliases((), None, None, None, None),
         view=None,
         on_update=None,
-        on_greeting=None,
         on_misdirected=None,
     )
     watch._loop = SimpleNamespace(time=iter([0.0, late_s]).__next__)

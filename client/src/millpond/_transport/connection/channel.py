@@ -145,10 +145,6 @@ class Link:
         """When a piece of a message last crossed the channel, on the loop's clock."""
         self.heard_at: float | None = None
         """When a stream last got a message on the current connection."""
-        self.greeting: set[str] = set()
-        """The methods whose streams the broker is expected to begin with a greeting, the notice ALIVE. A
-        greeting says that the broker accepts large messages in pieces (rule N4).
-        """
         self._tls = tls
         self._credentials = None if tls is None else tls.credentials
         self._is_lost = False

@@ -27,7 +27,6 @@ from millpond._core.counters import Telemetry
 from millpond._platform.background import Tasks
 from millpond._runtime import at_exit, process
 from millpond._runtime.own_loop import OwnLoop
-from millpond._streams.notices import GREETING_METHODS
 from millpond._streams.race import race
 from millpond._transport.connection.aliases import Aliases
 from millpond._transport.connection.authorization import Authorization, TokenFile, with_certificate_hint
@@ -176,11 +175,8 @@ class Connection:
             aliases=self._aliases,
             view=lambda: self.view,
             on_update=self._apply_update,
-            on_greeting=self._expect_greetings,
             on_misdirected=self._wake_view_waiters,
         )
-        self._greeting: frozenset[str] = frozenset()
-        """The methods whose streams new links expect to begin with a greeting; see `Link.greeting`."""
         self._shared: set[str] = set()
         """The addresses that lead to several members, as a load balancer's does. Each member has its own link
         to such an address, beside the link for calls that any member may serve.
@@ -549,7 +545,6 @@ class Connection:
             link = self.links[key] = self._new_link(address)
             link.cluster_id = self.view.cluster_id
             link.role_since = lambda: self.role_since
-            link.greeting |= self._greeting
             link.on_unreached = self._on_unreached
         return link
 
@@ -779,16 +774,6 @@ class Connection:
                 self.check()  # any other error is an answer
 
     # --- callbacks of the watch ------------------------------------------------------------------------
-
-    def _expect_greetings(self) -> None:
-        """Note that the watched broker accepts pieces, so that the others probably do too.
-
-        Even a first large request to any broker then waits for its greeting, in order to go in pieces.
-        """
-        if not self._greeting:
-            self._greeting = GREETING_METHODS
-            for link in self.links.values():
-                link.greeting |= self._greeting
 
     def _apply_update(self, update: metadata_pb2.MetadataUpdate, address: str, *, whole: bool) -> None:
         """Replace the view with what the watch has got from `address`, and wake those who wait for

@@ -32,6 +32,7 @@ from millpond._streams.notices import (
     ALIVE,
     END_FRAME,
     FAST,
+    GREETING_METHODS,
     LAST_PIECE,
     MOVED,
     NOTICE,
@@ -42,12 +43,11 @@ from millpond._streams.notices import (
 )
 from millpond._streams.pieces import PIECE_BYTES, Pieces
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
-from millpond._transport.connection.channel import MESSAGE_BYTES_MAX, NOTHING, WRITE_ERRORS, Link, read_within
+from millpond._transport.connection.channel import MESSAGE_BYTES_MAX, WRITE_ERRORS, Link, read_within
 from millpond._transport.connection.proxies import BROKEN
 from millpond._transport.connection.silence import silence_limit
 from millpond._transport.connection.socket_pool import SocketPool
-from millpond._transport.connection.watch import METADATA
-from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
+from millpond.wire.errors import ClusterUnavailable, MillpondError
 
 HALF_CLOSE_SECONDS: Final = 1.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
@@ -56,9 +56,9 @@ CONNECT_SECONDS: Final = HANDSHAKE_SECONDS_MAX
 DIRECT_AGAIN_SECONDS: Final = 30.0
 """How long no stream to a broker moves after a direct connection has failed."""
 GREETING_SECONDS: Final = 3.0
-"""How long a stream waits for the broker's greeting, if one is expected; see `Link.greeting`."""
+"""How long a large message waits for the broker's greeting, before it is written whole."""
 ACCEPT_SECONDS: Final = 20.0
-"""How long a broker that has not greeted may take to show that it is the right one."""
+"""How long a broker may take to accept a stream, which it shows by its greeting."""
 PROBE_SECONDS: Final = 0.5
 """The interval at which owners call `probe`."""
 PROBES_MAX: Final = 6
@@ -153,22 +153,13 @@ class StreamPump:
         Requests that get no answer wait for this, since they count as sent before a refusal could arrive
         (rule N3). After False, the reader has the reason.
         """
-        if self._method in self._link.greeting:
-            greeting = self._tasks.start(self._greeted.wait(), "greeting")
-            try:
-                await self.wait(greeting, timeout=GREETING_SECONDS)
-            finally:
-                greeting.cancel()
-        if self.is_running and not self._greeted.is_set():
-            # Older brokers never greet. But a broker that refuses the stream refuses this call too.
-            try:
-                await self._link.call(METADATA, "Describe", NOTHING, ACCEPT_SECONDS)
-            except MillpondError as error:
-                if isinstance(error, ClusterUnavailable | OperationTimeout):  # any other is an answer
-                    return False
-            if not self._greeted.is_set():
-                self._link.greeting.discard(self._method)
-        return self.is_running
+        assert self._method in GREETING_METHODS, "the broker greets on this stream"
+        greeting = self._tasks.start(self._greeted.wait(), "greeting")
+        try:
+            await self.wait(greeting, timeout=ACCEPT_SECONDS)
+        finally:
+            greeting.cancel()
+        return self.is_running and self._greeted.is_set()
 
     def start_writer(self, writer: MessageWriter, *, once_accepted: bool = False) -> None:
         """Let `writer` write its requests, and half-close the stream after the last."""
@@ -187,14 +178,10 @@ class StreamPump:
         """Write a message on gRPC. A large one first waits for an expected greeting, so that it can go in
         pieces.
         """
-        if len(message) > PIECE_BYTES and not self._greeted.is_set() and self._method in self._link.greeting:
-            try:
-                with suppress(TimeoutError):
-                    async with silence_limit(self._link, GREETING_SECONDS):
-                        await self._greeted.wait()
-            finally:
-                if not self._greeted.is_set():  # an older broker may be at this address now
-                    self._link.greeting.discard(self._method)
+        if len(message) > PIECE_BYTES and not self._greeted.is_set() and self._method in GREETING_METHODS:
+            with suppress(TimeoutError):
+                async with silence_limit(self._link, GREETING_SECONDS):
+                    await self._greeted.wait()
         await self._pieces.write(message, self.call.write)
 
     @property
@@ -207,7 +194,7 @@ class StreamPump:
 
     @property
     def can_probe(self) -> bool:
-        """Whether the stream leads to a broker that answers probes."""
+        """Whether the broker has greeted. No notice may be sent before that."""
         return self._greeted.is_set()
 
     def probe(self, direct_max: int = PROBES_MAX) -> bool:
@@ -234,7 +221,6 @@ class StreamPump:
             if self._socket is None and not self._greeted.is_set():  # a later ALIVE answers a probe
                 self._pieces.is_wanted = True
                 self._greeted.set()
-                self._link.greeting.add(self._method)
         elif notice == FAST:
             self._pieces.note_fast()
         elif notice.startswith((PIECE, LAST_PIECE, RECEIVING)):

@@ -85,7 +85,6 @@ class OnUpdate(Protocol):
 class Watch:
     """The metadata watch of one client. `link` and `new_link` are as for `Search`.
 
-    on_greeting: called when a broker says that it takes pieces.
     on_misdirected: called after each search that ends with `is_misdirected`.
     """
 
@@ -99,7 +98,6 @@ class Watch:
         aliases: Aliases,
         view: Callable[[], ClusterView],
         on_update: OnUpdate,
-        on_greeting: Callable[[], None],
         on_misdirected: Callable[[], None],
     ) -> None:
         self._addresses = addresses
@@ -107,7 +105,6 @@ class Watch:
         self._aliases = aliases
         self._view = view
         self._on_update = on_update
-        self._on_greeting = on_greeting
         self._on_misdirected = on_misdirected
         self._loop = asyncio.get_running_loop()
         self.search = Search(addresses, tasks, link, new_link, self._ask_cluster_id)
@@ -235,7 +232,6 @@ class Watch:
         try:
             while (data := await updates.read(timeout_s)) is not grpc.aio.EOF:
                 if data == ALIVE:
-                    self._on_greeting()
                     continue
                 update = metadata_pb2.MetadataUpdate.FromString(data)
                 if not heard:
