@@ -17,10 +17,8 @@ import pytest
 import millpond.sync
 from millpond.cli.definitions.exporting import Exporter
 from millpond.cli.definitions.state import fetch
-from millpond.errors import BufferFull, Forbidden, InternalError, UnknownTopic
+from millpond.errors import BufferFull, Forbidden, InternalError
 from millpond.testing import LocalCluster
-from millpond.wire.feature_levels import PREVIOUS_LEVEL
-from millpond_broker.config import HOLD_VARIABLE
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
 from millpond_gateway.mqtt.queues import WorkQueues, making, reports, source, storing, subscriber, subscribers
@@ -288,28 +286,6 @@ async def test_a_queue_whose_keys_take_turns_keeps_its_default_order(queues, que
     (found,) = await (await connection.client()).admin.list_queues(queue.replace("/", "--"))
     assert (found.settings.order, found.settings.fair) == ("key", "key")
     await device.leave()
-
-
-async def test_turns_with_an_order_are_rejected_until_the_upgrade_is_final(monkeypatch):
-    monkeypatch.setenv(HOLD_VARIABLE, str(PREVIOUS_LEVEL))
-    async with LocalCluster(brokers=1) as cluster:
-        connection = Cluster(cluster.bootstrap, WAIT_SECONDS, ANONYMOUS)
-        async with connection.running(admit=lambda: True), WorkQueues(connection) as queues:
-            device, admin = Device(queues, "admin"), (await connection.client()).admin
-
-            async def create(**settings: object) -> ReasonCode:
-                payload = json.dumps({"name": "hooks", "partitions": 1, **settings})
-                return (await device.send("$admin/queue/create", payload)).reason
-
-            assert await create(fair="key") is ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
-            with pytest.raises(UnknownTopic):
-                await admin.describe_topic("hooks")
-            assert await create(fair="key", order="none") is ReasonCode.SUCCESS
-            assert await create(fair="key", order="key") is ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
-            assert await device.subscribe("$queue/hooks") == Answer(ReasonCode.GRANTED_QOS_1)
-            (found,) = await admin.list_queues("hooks")
-            assert (found.settings.order, found.settings.fair) == ("none", "key")
-            await device.leave()
 
 
 async def test_queues_are_administered_by_messages(queues, queue, monkeypatch):

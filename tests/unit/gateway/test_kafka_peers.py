@@ -102,10 +102,7 @@ def test_a_guessed_address_is_used_only_among_several_gateways():
 
 
 def test_a_heartbeat_is_stored_as_the_previous_release_reads_it():
-    assert (
-        ONE.to_heartbeat()
-        == b'{"id":816666990,"host":"10.0.0.1","port":9092,"rack":"","shares_transactions":true}'
-    )
+    assert ONE.to_heartbeat() == b'{"id":816666990,"host":"10.0.0.1","port":9092,"rack":""}'
 
 
 def test_a_restarted_gateway_does_not_wait_for_its_earlier_run():

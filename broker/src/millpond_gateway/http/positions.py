@@ -3,8 +3,8 @@
 that a standby or a restore has copied (rule M6), for those and for `routes.browsing`.
 
 Each offset has its leader epoch beside it, since a log that loses records gives their offsets to new ones
-(rule 3). Both formats name a partition twice: first with the epoch, then with the offset. That keeps them
-compatible with older gateways, which take the last number for each partition, and write only the offset.
+(rule 3). Both formats name a partition twice: first with the epoch, then with the offset. Callers
+may have stored ids with the offset alone, which stay valid.
 
 Both also have their topic's *mark*, a checksum of its id, which tells it from others of the same name. The id
 of an event begins by naming its first partition once more, with the mark. For example,

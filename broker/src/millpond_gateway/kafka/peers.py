@@ -32,8 +32,6 @@ class Peer(NamedTuple):
     host: str
     port: int
     rack: str = ""
-    shares_transactions: bool = True
-    """Always true. A gateway of the previous release would otherwise route transactions by client id."""
 
     def to_heartbeat(self) -> bytes:
         """Encode this gateway's heartbeat."""

@@ -36,7 +36,7 @@ class _PoolState(NamedTuple):
     """
     shares: Collection[str] = ()
     epochs: tuple[int, ...] = ()
-    """The leader epoch of each offset in `settled`. Older gateways send no epochs."""
+    """The leader epoch of each offset in `settled`."""
     lag_s: float = 0.0
     """The pool's highest delivery lag since its previous heartbeat."""
 

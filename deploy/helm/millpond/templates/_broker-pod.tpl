@@ -61,7 +61,7 @@ spec:
         periodSeconds: 10
         timeoutSeconds: 5
         failureThreshold: 6
-      # Ready means that an upgrade or a drain may stop another broker. An older image ignores the query.
+      # Ready means that an upgrade or a drain may stop another broker.
       readinessProbe:
         httpGet: {path: "/readyz?in_sync", port: http}
         periodSeconds: 2

@@ -65,7 +65,7 @@ class Catalog:
 
     async def run(self) -> None:
         """Open the table, and retry until the cluster answers. Then, until cancelled, move out of the table
-        any webhooks that older gateways write there.
+        any webhooks that older gateways have stored there.
         """
         while not self._read.is_set():
             try:

@@ -288,7 +288,7 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     count = made.retries
     if not isinstance(count, int) and changes.get("backoff") and "retries" not in changes:
         count = len(count)
-    if isinstance(count, int):  # store the delays, because older gateways cannot read a number
+    if isinstance(count, int):  # the stored form is the list of delays
         made = msgspec.structs.replace(made, retries=tuple((made.backoff or Backoff()).delays(count)))
     if made.webhook is not None and made.webhook_secret is None:
         made = msgspec.structs.replace(made, webhook_secret=new_webhook_secret())

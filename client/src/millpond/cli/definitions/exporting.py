@@ -51,7 +51,7 @@ class Exporter:
                 pattern: self._queue(f"defaults {pattern}", image.queue_defaults[pattern], DEFAULTS)
                 for pattern in sorted(image.queue_defaults)
             },
-            # Earlier versions of `apply` refuse this section, and the chart has it in its values.
+            # Left out if empty, since the chart rejects this section if its own values have issuers.
             **({"issuers": issuers} if issuers else {}),
             "members": {party: [*names] for party, names in sorted(rights.members.items())},
             "rules": rules,
