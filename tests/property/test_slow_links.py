@@ -8,7 +8,6 @@ import pytest
 
 import millpond
 from millpond._core.producer.accumulator import Preferred
-from millpond._streams.notices import SIGNS_KEY
 from millpond._transport.connection.watch import WATCH_FIRST_SECONDS
 from millpond.backup import back_up
 from millpond_broker.access.identity import Identity
@@ -41,7 +40,6 @@ def opened(monkeypatch):
             take(end, message)
 
     monkeypatch.setattr(End, "_take", queued)
-    monkeypatch.setattr(calls._Context, "invocation_metadata", lambda _: ((SIGNS_KEY, "1"),))
     return counts
 
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
+from millpond._streams.notices import SIGNS_KEY
 from millpond.wire.standby import MIRROR_HEADER
 from millpond_broker.broker import Broker
 from millpond_broker.peers.port import PeerUnreachable, StreamClosed
@@ -107,7 +108,7 @@ class Channel:
     def _call(
         self, path: str, codec: Any, seconds: float | None, metadata: Any, request: Any = None
     ) -> SimCall:
-        headers = tuple(pair for pair in metadata if pair[0] == MIRROR_HEADER)
+        headers = tuple(pair for pair in metadata if pair[0] in (MIRROR_HEADER, SIGNS_KEY))
         wait = CONNECT_SECONDS if seconds is None else min(seconds, CONNECT_SECONDS)
         call = SimCall(
             lambda: self._connect(wait), Begin(path, seconds, headers), codec, self._calls, request
