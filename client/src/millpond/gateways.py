@@ -53,6 +53,7 @@ from millpond.consumer import Consumer
 from millpond.table import Table
 from millpond.tasks._rules.batches import find_batch, jobs_in
 from millpond.tasks._rules.describing import described
+from millpond.wire.amounts import seconds_in
 from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
 from millpond.wire.credentials import JWT_BYTES_MAX, issuer_of, without_secrets
 from millpond.wire.demand import uncounted
@@ -166,6 +167,7 @@ __all__ = [
     "read_to_end",
     "sample",
     "scram",
+    "seconds_in",
     "seek_with_epoch",
     "set_offsets",
     "time_out_without_progress",

@@ -5,26 +5,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from millpond.gateways import seconds_in
 from millpond_gateway.mqtt.queues.settings import SECONDS_MAX, Backoff, Settings
 
-_UNITS: Final = {
-    "ns": 1e-9,
-    "us": 1e-6,
-    "µs": 1e-6,
-    "ms": 1e-3,
-    "s": 1.0,
-    "m": 60.0,
-    "h": 3600.0,
-    "d": 86_400.0,
-}
-_PART: Final = r"(\d{1,20}(?:\.\d{1,20})?)(ns|us|µs|ms|s|m|h|d)"
 _ORDERS: Final = {"none": "none", "partition": "key", "strict": "strict"}
 _FLAT_NAMES: Final = {
     "total_timeout": "total_timeout",
@@ -138,6 +127,7 @@ def _check_field(kind: type[msgspec.Struct], name: str, value: object, *, writte
 
 
 def _parse_duration(_kind: type, text: object) -> _Duration:
-    if not isinstance(text, str) or not (text == "0" or re.fullmatch(f"(?:{_PART})+", text)):
+    # In this form a bare number has no agreed unit.
+    if not isinstance(text, str) or not (text == "0" or text[-1:].isalpha()):
         raise ValueError(f'{text!r:.40} is not a duration such as "500ms", "5s" or "1h30m"')
-    return _Duration(sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text)))
+    return _Duration(seconds_in(text, "duration"))
