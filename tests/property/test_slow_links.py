@@ -209,16 +209,6 @@ def test_a_worker_leaves_a_hung_broker_as_soon_as_another_leads():
     play(story)
 
 
-def test_an_impatient_producer_waits_only_once_for_a_broker_that_does_not_greet():
-    async def story(_world, client):
-        await client.admin.create_topic("t", partitions=1)
-        client.connection._expect_greetings()
-        async with client.producer(delivery_timeout=6) as producer:
-            assert (await producer.send("t", LARGE[:50_000])).offset == 0
-
-    play(story, brokers=1, voters=1)
-
-
 @pytest.mark.parametrize(("alias", "seconds"), [("", 0.3), ("alias-of-", 0.5)])
 def test_a_new_client_waits_only_once_for_a_silent_broker(alias, seconds, monkeypatch):
     broker_of = calls.broker_of

@@ -122,9 +122,7 @@ class Search:
                 self.tried.pop(address, None)
                 self._ours.add(address)
                 return Found(address, cluster_id)
-            if isinstance(answer, bytes):  # from a broker that is too old to refuse
-                self.tried[address] = Unreached.OTHER_CLUSTER
-            elif isinstance(answer, BrokerNotReady | Unauthenticated):
+            if isinstance(answer, BrokerNotReady | Unauthenticated):
                 undecided.append(address)
             return None
 
