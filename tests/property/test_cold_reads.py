@@ -38,7 +38,7 @@ def test_cold_readers_get_everything_within_the_smallest_memory_although_one_tak
     async def story(world, client):
         await archive(world, client, 4)
         memory = world.hosts[1].broker.fetch_memory
-        memory._bytes_max = 1024
+        memory.bytes_max = 1024
         async with client.consumer("archive", buffer_bytes=65536) as idle:
             first = await anext(idle)
             for values in await asyncio.gather(*(values_of(client, "archive") for _ in range(4))):

@@ -23,6 +23,7 @@ from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.producer.accumulator import HashedPartition
 from millpond._core.queue_topics import with_priorities
 from millpond._jobs.status import JobInfo, View
+from millpond._platform.memory_budget import Borrower, MemoryBudget
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
@@ -100,6 +101,7 @@ __all__ = [
     "BatchProducer",
     "BatchReader",
     "BatchWriter",
+    "Borrower",
     "CheckedLogins",
     "ClusterView",
     "Codec",
@@ -113,6 +115,7 @@ __all__ = [
     "HashedPartition",
     "Headers",
     "Login",
+    "MemoryBudget",
     "NoToken",
     "OffsetAnswer",
     "PartitionView",

@@ -40,4 +40,4 @@ async def test_a_large_body_waits_for_its_turn_and_small_ones_pass(monkeypatch: 
             assert await small.as_json() == b"{}"
             assert not waiting.done()
         assert await waiting == LONG_TEXT
-    assert budget.lent_bytes == 0
+    assert budget.size_bytes == 0

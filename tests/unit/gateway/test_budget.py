@@ -20,7 +20,7 @@ def test_loans_are_granted_in_order_and_those_within_the_allowance_never_wait():
         loan.resize(0, wanted=size)
     assert [each.size for each in (large, medium, small)] == [0, 0, ALLOWANCE_BYTES]
     holder.resize(0)
-    assert (large.size, medium.size, budget.lent_bytes) == (9 * MIB, MIB, 10 * MIB)
+    assert (large.size, medium.size, budget.size_bytes) == (9 * MIB, MIB, 10 * MIB)
 
 
 def test_if_all_borrowers_wait_for_more_only_one_at_a_time_exceeds_the_limit():
@@ -51,7 +51,7 @@ async def test_a_writer_does_not_wait_behind_readers_and_cancelled_readers_hold_
         task.cancel()
     await asyncio.wait(taking)
     writer.resize(0)
-    assert (budget.lent_bytes, budget.is_crowded, budget.turns.locked()) == (0, False, False)
+    assert (budget.size_bytes, budget.is_crowded, budget.turns.locked()) == (0, False, False)
 
 
 class Reader:
@@ -94,5 +94,5 @@ async def test_kafka_clients_on_a_backlog_take_turns_and_one_that_keeps_up_needs
             first.record_response(MIB, has_more=False)
             polled, *sizes = await asyncio.gather(fetch(first, is_polling=True), *map(fetch, others))
     assert (polled, min(sizes) > ALLOWANCE_BYTES, max(large_counts)) == (ALLOWANCE_BYTES, True, 1)
-    assert budget.lent_bytes == 0
+    assert budget.size_bytes == 0
     assert all(each.closed.is_set() for each in opened)

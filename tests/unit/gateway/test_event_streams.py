@@ -106,7 +106,7 @@ async def test_a_stalled_caller_loses_its_stream_only_if_its_large_event_keeps_o
     for each in small, stalled:
         each.is_reading.set()
         await each.task
-    assert (small.taken, stalled.taken, budget.lent_bytes) == (2 * PIECE, b"", 0)
+    assert (small.taken, stalled.taken, budget.size_bytes) == (2 * PIECE, b"", 0)
 
 
 async def test_a_new_stream_that_gets_no_turn_is_refused(monkeypatch):

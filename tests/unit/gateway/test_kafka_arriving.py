@@ -97,7 +97,7 @@ async def server():
         yield server
         for link in list(server.links):
             link.connection_lost(None)
-        assert (budget.lent_bytes, budget.is_crowded) == (0, False)
+        assert (budget.size_bytes, budget.is_crowded) == (0, False)
 
 
 async def test_in_a_full_budget_large_requests_wait_in_their_sockets_and_small_ones_pass(server):

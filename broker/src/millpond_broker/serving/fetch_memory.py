@@ -9,10 +9,11 @@ share of the memory is taken back.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
+
+from millpond._platform.memory_budget import Borrower, MemoryBudget
 
 SCARCE_CHUNK_BYTES: Final = 64 << 10
 """How much a stream reads at once while over half of the memory is taken, so that many more get a share."""
@@ -26,8 +27,8 @@ KEPT_SECONDS_MAX: Final = 30.0
 """A share of this age is taken back as soon as another stream gets less than it wants."""
 
 
-@dataclass(eq=False, slots=True)
-class Share:
+@dataclass(eq=False)
+class Share(Borrower):
     """One stream's part of the memory.
 
     `wake` tells the stream that it may leave the line, and `give_up` makes it drop what it has read.
@@ -35,21 +36,22 @@ class Share:
 
     wake: Callable[[], None]
     give_up: Callable[[], None]
-    size_bytes: int = 0
     has_turn: bool = False
     """Whether the stream was woken from the line, and has not asked for room since."""
 
+    def on_turn(self) -> None:
+        """Wake the stream. Nothing is reserved for it, because it may have stalled."""
+        self.has_turn = True
+        self.wake()
 
-class FetchMemory:
+
+class FetchMemory(MemoryBudget[Share]):
     """The shares of all streams. Nothing more is read once their sum has reached `bytes_max`."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
-        self.size_bytes = 0
+        super().__init__(bytes_max)
         self._since: dict[Share, float] = {}
         """The shares that are not empty, the oldest first, with the time from which their age counts."""
-        self._line: OrderedDict[Share, None] = OrderedDict()
-        """The streams that wait for memory, in order."""
         self._moved_at = 0.0
         """When a stream last got room while others waited, or the line formed."""
         self._is_waking = False
@@ -63,49 +65,38 @@ class FetchMemory:
         others_bytes = self.size_bytes - share.size_bytes
         # A stream that holds no memory and was not woken must not overtake the line.
         may_pass_line = has_turn or share.size_bytes > 0
-        is_next = may_pass_line or not self._line
-        if others_bytes < self._bytes_max and is_next:
+        is_next = may_pass_line or not self.line
+        if others_bytes < self.bytes_max and is_next:
             if self._timer is not None:
                 self._moved_at = asyncio.get_running_loop().time()
-            if 2 * others_bytes <= self._bytes_max:
+            if 2 * others_bytes <= self.bytes_max:
                 return wanted_bytes
             self._schedule_take_back()
             return min(wanted_bytes, SCARCE_CHUNK_BYTES)
-        if not self._line and not has_turn:  # the line begins to form
+        if not self.line and not has_turn:  # the line begins to form
             self._moved_at = asyncio.get_running_loop().time()
-        self._line[share] = None
-        if has_turn:
-            self._line.move_to_end(share, last=False)  # it was woken in vain, and keeps its place
+        self.join(share, share.size_bytes, is_first=has_turn)  # if it was woken in vain, it keeps its place
         self._schedule_take_back()
         return 0
 
-    def hold(self, share: Share, size_bytes: int) -> None:
+    def hold(self, borrower: Share, size_bytes: int) -> None:
         """Set the size of a share. Its age counts from when it last shrank, or was empty."""
-        if size_bytes == share.size_bytes:
+        if size_bytes == borrower.size_bytes:
             return
-        if size_bytes < share.size_bytes:
-            del self._since[share]
+        if size_bytes < borrower.size_bytes:
+            del self._since[borrower]
         if size_bytes:
-            self._since.setdefault(share, asyncio.get_running_loop().time())
-        self.size_bytes += size_bytes - share.size_bytes
-        share.size_bytes = size_bytes
-        if self._line and not self._is_waking:
+            self._since.setdefault(borrower, asyncio.get_running_loop().time())
+        super().hold(borrower, size_bytes)
+
+    def _serve(self) -> None:
+        if not self._is_waking:
             self._wake_next()
 
-    def leave(self, share: Share) -> None:
-        """Forget a stream that has ended, and free its share."""
-        self._line.pop(share, None)
-        self.hold(share, 0)
-
     def _wake_next(self) -> None:
-        """Wake one stream in each turn of the loop while there is room. This does not wait for the stream to
-        take its room, because it may have stalled.
-        """
-        self._is_waking = bool(self._line) and self.size_bytes < self._bytes_max
+        """Wake one stream in each turn of the loop while there is room, so that it can take its share."""
+        self._is_waking = self._serve_first()
         if self._is_waking:
-            share, _ = self._line.popitem(last=False)
-            share.has_turn = True
-            share.wake()
             asyncio.get_running_loop().call_soon(self._wake_next)
 
     def _schedule_take_back(self) -> None:
@@ -116,12 +107,12 @@ class FetchMemory:
         """Take back the shares that are too old, and more if the line stands still."""
         self._timer = None
         now = asyncio.get_running_loop().time()
-        is_standstill = bool(self._line) and now - self._moved_at >= STANDSTILL_SECONDS
+        is_standstill = bool(self.line) and now - self._moved_at >= STANDSTILL_SECONDS
         for share, since in list(self._since.items()):
             is_too_old = now - since >= KEPT_SECONDS_MAX
-            must_free_more = is_standstill and 2 * self.size_bytes > self._bytes_max
+            must_free_more = is_standstill and 2 * self.size_bytes > self.bytes_max
             if not is_too_old and not must_free_more:
                 break
             share.give_up()
-        if self._line:
+        if self.line:
             self._schedule_take_back()

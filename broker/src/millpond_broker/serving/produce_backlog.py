@@ -10,9 +10,10 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from millpond._platform.memory_budget import MemoryBudget
 from millpond_broker.core.replication.bulk_window import BulkWindow
 from millpond_broker.serving.bulk_queue import BulkQueue
-from millpond_broker.serving.receive_memory import ReceiveMemory
+from millpond_broker.serving.receive_memory import Loan
 from millpond_broker.system import Clock
 
 STALLED_SHARE: Final = 1 / 2
@@ -44,7 +45,7 @@ class Backlog:
         self._clock = clock
         self.window: Final = BulkWindow()
         self.bulk_queue: Final = BulkQueue(note_wait, self._seconds_closed_to_bulk)
-        self.receive_memory: Final = ReceiveMemory(RECEIVING_SHARE * limits.total_bytes_max)
+        self.receive_memory: Final = MemoryBudget[Loan](RECEIVING_SHARE * limits.total_bytes_max)
         self.unanswered_bytes = 0
         # One future for each stream that waits for room, so no more than there are streams.
         self._waiting: set[asyncio.Future[None]] = set()

@@ -10,9 +10,10 @@ read again, and disconnects a client that neither sends the rest of its request 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
+
+from millpond.gateways import Borrower, MemoryBudget
 
 BUDGET_BYTES: Final = 256 << 20
 """The limit for all loans. With it, a gateway stays within the memory limits of the Helm chart."""
@@ -27,17 +28,11 @@ CROWDED_SECONDS: Final = 20.0
 """How long a client may take to send a request or to take a response, while others wait for its memory."""
 
 
-class Budget:
-    """Grants loans in the order of the requests for them."""
+class Budget(MemoryBudget["Loan"]):
+    """Grants loans in the order of the requests for them. Only those that exceed the allowance count."""
 
     def __init__(self, limit_bytes: int = BUDGET_BYTES) -> None:
-        self._limit_bytes = limit_bytes
-        self.lent_bytes = 0
-        """The sum of all loans that exceed the allowance."""
-        self._line: OrderedDict[Loan, int] = OrderedDict()
-        """The loans that wait, each with the size that it has asked for."""
-        self._line_bytes = 0
-        """The part of `lent_bytes` that belongs to the loans in `_line`."""
+        super().__init__(limit_bytes)
         self.turns: Final = asyncio.Semaphore(limit_bytes // 2 // TURN_BYTES)
         """Readers get at most half of the budget, so that a writer never waits behind all of them."""
         self.waiting_readers = 0
@@ -45,57 +40,30 @@ class Budget:
     @property
     def is_crowded(self) -> bool:
         """Whether a loan waits."""
-        return bool(self._line)
+        return bool(self.line)
 
     @property
     def has_room(self) -> bool:
         """Whether memory is left that nobody waits for."""
-        return self.lent_bytes < self._limit_bytes and not self._line
+        return self.size_bytes < self.bytes_max and not self.line
 
-    def update(self, loan: Loan, size: int, wanted: int, *, is_urgent: bool) -> None:
-        """Carry out `Loan.resize`, and grant the loans that fit afterwards."""
-        if wanted <= max(size, ALLOWANCE_BYTES):
-            self._settle(loan, max(size, wanted))
-        else:
-            self._line_bytes += _counted(size) - (_counted(loan.size) if loan in self._line else 0)
-            self._set_size(loan, size)
-            self._line[loan] = wanted
-            if is_urgent:
-                self._line.move_to_end(loan, last=False)
-        self._grant()
-
-    def _set_size(self, loan: Loan, size: int) -> None:
-        self.lent_bytes += _counted(size) - _counted(loan.size)
-        loan.size = size
-
-    def _settle(self, loan: Loan, size: int) -> None:
-        """Give a loan this size, and take it out of the line."""
-        if self._line.pop(loan, None) is not None:
-            self._line_bytes -= _counted(loan.size)
-        self._set_size(loan, size)
-
-    def _grant(self) -> None:
-        while self._line:
-            loan, size = next(iter(self._line.items()))
-            fits = self.lent_bytes + size - _counted(loan.size) <= self._limit_bytes
-            # If all borrowers wait for more, none would ever give back. So the first may exceed the limit.
-            if not fits and self.lent_bytes > self._line_bytes:
-                return
-            self._settle(loan, size)
-            loan.on_granted()
+    def _fits(self, more_bytes: int, /) -> bool:
+        # If all borrowers wait for more, none would ever give back. So the first may exceed the limit.
+        return self.size_bytes + more_bytes <= self.bytes_max or self.size_bytes == self._line_bytes
 
 
 def _counted(size: int) -> int:
     return size if size > ALLOWANCE_BYTES else 0
 
 
-class Loan:
+class Loan(Borrower):
     """The memory of one connection, request or reader."""
 
     def __init__(self, budget: Budget, on_granted: Callable[[], None] = lambda: None) -> None:
         self.budget: Final = budget
         self.on_granted = on_granted
         self.size = 0
+        """What the owner may hold. Unlike `size_bytes`, it is not 0 within the allowance."""
 
     def resize(self, size: int, *, wanted: int = 0, is_urgent: bool = False) -> None:
         """Hold `size` bytes from now on, even beyond the limit, and wait in line to hold `wanted` bytes.
@@ -103,7 +71,18 @@ class Loan:
         A loan that waits already keeps its place. One that `is_urgent` goes first: its owner has borrowed for
         the start of a request, and cannot give that back without the rest.
         """
-        self.budget.update(self, size, wanted, is_urgent=is_urgent)
+        if wanted <= max(size, ALLOWANCE_BYTES):
+            self.size = max(size, wanted)
+            self.budget.leave(self, _counted(self.size))
+        else:
+            self.size = size
+            self.wanted_bytes = wanted
+            self.budget.join(self, _counted(size), is_first=is_urgent)
+
+    def on_turn(self) -> None:
+        """Tell the owner that the loan has the size that it wanted."""
+        self.size = self.size_bytes
+        self.on_granted()
 
     async def grow(self, size: int) -> None:
         """Wait until the loan has this size. The caller sets the deadline."""

@@ -2,8 +2,9 @@
 
 import asyncio
 
+from millpond._platform.memory_budget import MemoryBudget
 from millpond_broker.serving.bulk_queue import BULK_BYTES
-from millpond_broker.serving.receive_memory import EXPECTED_BYTES, LAPSE_SECONDS, Loan, ReceiveMemory
+from millpond_broker.serving.receive_memory import EXPECTED_BYTES, LAPSE_SECONDS, Loan
 from tests.sim.loop import SimLoop, simulated
 
 
@@ -11,7 +12,7 @@ def with_arriving_requests(test):
     """Run a test with five streams that have begun to receive a bulk request, and memory for two."""
 
     async def main():
-        memory = ReceiveMemory(2 * EXPECTED_BYTES)
+        memory = MemoryBudget(2 * EXPECTED_BYTES)
         loans = [Loan(memory) for _ in range(5)]
         for loan in loans:
             loan.note_part(BULK_BYTES)
