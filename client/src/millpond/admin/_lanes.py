@@ -10,7 +10,8 @@ from millpond._core.admin.scans import Cursor, Span, cursor_of, spans_of
 from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._transport.admin.work import describe, retry_now
 from millpond.admin import Admin
-from millpond.admin.queue_contents import QueueMessage, QueueWorker, _merge_workers
+from millpond.admin.queue_contents._description import QueueWorker, _merge_workers
+from millpond.admin.queue_contents._search import QueueMessage
 from millpond.admin.scans import _Reading
 from millpond.wire.records.record import TopicPartition
 

@@ -27,7 +27,8 @@ from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
-from millpond.admin.queue_contents import PAGE, STATES, QueueContents, QueueMessage, State, Stored
+from millpond.admin.queue_contents import QueueContents
+from millpond.admin.queue_contents._search import PAGE, STATES, QueueMessage, State, Stored
 from millpond.consumer import Consumer
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig

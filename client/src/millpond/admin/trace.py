@@ -26,7 +26,8 @@ from millpond._transport.admin.offsets import (
 )
 from millpond._transport.admin.work import Listed
 from millpond.admin.groups import GroupAdmin
-from millpond.admin.queue_contents import BUFFER_BYTES, QueueContents, State, Stored
+from millpond.admin.queue_contents import QueueContents
+from millpond.admin.queue_contents._search import BUFFER_BYTES, State, Stored
 from millpond.admin.queues import QueueListing
 from millpond.consumer import Consumer
 from millpond.schedules import ScheduleAdmin
