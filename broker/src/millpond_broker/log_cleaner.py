@@ -1,7 +1,7 @@
 """The process that compacts logs: `python -m millpond_broker.log_cleaner`.
 
 It reads one `CleaningJob` from its standard input and writes the results to its standard output
-(`json_lines`). It ends when its standard input is closed, which also happens when the broker dies.
+(`child_messages`). It ends when its standard input is closed, which also happens when the broker dies.
 
 `replication.cleaning_process` starts it for each pass of compaction.
 """

@@ -38,10 +38,10 @@ def whole(kind: str, text: str, uses: Sequence[tuple[str, str]]) -> ResolvedSche
     for name, each in uses:
         stored = kinds.answer(Read(ResolvedSchema(kind, each, "", tuple(used)), normalize=False))
         assert isinstance(stored, Stored)
-        used.append((name, *stored))
+        used.append((name, stored.text, stored.descriptor))
     stored = kinds.answer(Read(ResolvedSchema(kind, text, "", tuple(used)), normalize=False))
     assert isinstance(stored, Stored)
-    return ResolvedSchema(kind, *stored, tuple(used))
+    return ResolvedSchema(kind, stored.text, stored.descriptor, tuple(used))
 
 
 def judged(case: Case) -> str:

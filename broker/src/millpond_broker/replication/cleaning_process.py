@@ -14,7 +14,7 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 from typing import Final
 
-from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.log_cleaner import URGENT
 from millpond_broker.storage.cleaning import (
     CleanedSegment,

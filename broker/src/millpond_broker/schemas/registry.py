@@ -13,6 +13,8 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from millpond.wire.errors import BrokerNotReady, IncompatibleSchema, InvalidSchema, MillpondError
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
@@ -29,7 +31,6 @@ from millpond_broker.core.schemas.machine import (
     check_subject,
 )
 from millpond_broker.core.schemas.state import Basis, Found, Schema, Schemas, Settings
-from millpond_broker.json_lines import decoder
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import Coordinated, Reply, SchemaQuery
@@ -219,7 +220,7 @@ class SchemaRegistry:
         if leader == self._broker_id:
             return await self.read(lambda schemas: run_query(schemas, query))
         latest, values = json.loads(await self._others.ask(leader, query))
-        return latest, None if values is None else decoder(ResolvedSchema)(values)
+        return latest, None if values is None else msgspec.convert(values, ResolvedSchema)
 
     async def answer(self, query: SchemaQuery) -> Reply:
         """Answer another broker's schema query from this broker's registry."""
@@ -249,17 +250,17 @@ class SchemaRegistry:
 
         schema, whole = await self.read(resolved)
         try:
-            text, descriptor = await self._checking.read(whole, normalize=normalize)
+            checked = await self._checking.read(whole, normalize=normalize)
         except InvalidSchema:
             if schema.kind == "PROTOBUF":  # protoc has no lenient mode, so a second try would fail too
                 raise
-            text, descriptor = await self._checking.read(whole, normalize=normalize, strict=False)
-            stored = schema._replace(text=text, descriptor=descriptor)
+            checked = await self._checking.read(whole, normalize=normalize, strict=False)
+            stored = schema._replace(text=checked.text, descriptor=checked.descriptor)
             if not await self.read(
                 lambda schemas: schemas.id_of(stored) or schemas.mode(subject) == "IMPORT"
             ):
                 raise
-        return schema._replace(text=text, descriptor=descriptor)
+        return schema._replace(text=checked.text, descriptor=checked.descriptor)
 
     async def _compare(self, new: Schema, basis: Basis, *, lenient: bool) -> Sequence[str]:
         """Return why a schema is incompatible with earlier versions. Raises InvalidSchema and

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
@@ -23,6 +23,7 @@ from millpond.wire.records.batch import Batch
 from millpond.wire.records.compacted import keys_of
 from millpond.wire.records.frame import FRAME_BYTES, pack_frame
 from millpond.wire.records.header import CRC_START, BatchHeader
+from millpond_broker.child_messages import ChildMessage
 from millpond_broker.core.storage.compaction import SPAN_MAX, Compaction, Rules
 from millpond_broker.core.storage.key_map import BUCKETS_MAX, KeyMap
 from millpond_broker.core.storage.retention import segment_span_ms
@@ -87,7 +88,7 @@ class CleaningJob:
         return replace(self, is_urgent=True, spare_bytes=URGENT_SPARE_BYTES)
 
 
-class CleanedSegment(NamedTuple):
+class CleanedSegment(ChildMessage, frozen=True):
     """A new segment of `size_bytes` that replaces the segments from `base_offset` to `next_offset`."""
 
     base_offset: int
@@ -96,7 +97,7 @@ class CleanedSegment(NamedTuple):
     size_bytes_before: int
 
 
-class CleaningReport(NamedTuple):
+class CleaningReport(ChildMessage, frozen=True):
     """The summary of a compaction pass, yielded after all its segments."""
 
     cleaned_to: int
@@ -325,14 +326,14 @@ def _write_segment(
     return segment.size_bytes
 
 
-class DamageFound(NamedTuple):
+class DamageFound(ChildMessage, frozen=True):
     """A `LogDamaged` in the cleaner process."""
 
     offset: int
     reason: str
 
 
-class DiskFailed(NamedTuple):
+class DiskFailed(ChildMessage, frozen=True):
     """An `OSError` in the cleaner process."""
 
     errno: int | None

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Final
 
-from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, DamageFound, DiskFailed, clean
 from millpond_broker.storage.files import Files, OsFiles
 from millpond_broker.storage.scan import LogDamaged

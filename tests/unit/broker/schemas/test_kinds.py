@@ -15,7 +15,7 @@ from millpond.v1 import errors_pb2, queues_pb2, schemas_pb2
 from millpond.wire.errors import InvalidSchema
 from millpond.wire.records.batch import encode_batch
 from millpond.wire.schemas.framing import framed
-from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import (
     Compare,
@@ -23,7 +23,6 @@ from millpond_broker.schemas.checker.messages import (
     Question,
     Read,
     ResolvedSchema,
-    Stored,
     ValidateBatch,
     Verdict,
     decode_answer,
@@ -40,9 +39,10 @@ def ask(question: Any) -> Any:
 def whole(kind: str, schema: object, *used: tuple[str, object]) -> ResolvedSchema:
     found: list[tuple[str, str, str]] = []
     for name, each in used:
-        found.append((name, *ask(Read(ResolvedSchema(kind, _text(each), "", tuple(found)), normalize=False))))
+        stored = ask(Read(ResolvedSchema(kind, _text(each), "", tuple(found)), normalize=False))
+        found.append((name, stored.text, stored.descriptor))
     stored = ask(Read(ResolvedSchema(kind, _text(schema), "", tuple(found)), normalize=False))
-    return ResolvedSchema(kind, *stored, tuple(found))
+    return ResolvedSchema(kind, stored.text, stored.descriptor, tuple(found))
 
 
 def _text(schema: object) -> str:
@@ -150,9 +150,9 @@ def test_schemas_that_are_used_count() -> None:
 def test_a_descriptor_is_printed_as_the_file_that_makes_it_again(module: Any) -> None:
     encoded = b64encode(module.DESCRIPTOR.serialized_pb).decode()
     used = tuple((name, "", b64encode(errors_pb2.DESCRIPTOR.serialized_pb).decode()) for name in uses(module))
-    text, descriptor = ask(Read(ResolvedSchema("PROTOBUF", encoded, "", used), normalize=False))
-    assert "message " in text
-    assert ask(Read(ResolvedSchema("PROTOBUF", text, "", used), normalize=False)) == Stored(text, descriptor)
+    stored = ask(Read(ResolvedSchema("PROTOBUF", encoded, "", used), normalize=False))
+    assert "message " in stored.text
+    assert ask(Read(ResolvedSchema("PROTOBUF", stored.text, "", used), normalize=False)) == stored
 
 
 def test_files_that_every_compiler_has_can_be_imported() -> None:

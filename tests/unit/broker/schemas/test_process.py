@@ -16,7 +16,7 @@ from millpond_broker.schemas.checker.process import ProcessChecker
 ANSWERS = """
 import json, os, signal, sys, time
 for line in sys.stdin:
-    text = json.loads(line)["Read"][0][1]
+    text = json.loads(line)["schema"][1]
     if text == "slow":
         time.sleep(0.3)
     if text == "hang":
@@ -28,7 +28,7 @@ for line in sys.stdin:
         sys.exit(1)
     if text == "die":
         sys.exit(1)
-    print(json.dumps({"Stored": [text, ""]}), flush=True)
+    print(json.dumps({"type": "Stored", "text": text, "descriptor": ""}), flush=True)
 """
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from millpond.wire.records.batch import encode_batch
 from millpond.wire.records.record import TopicPartition
-from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.storage import throttled_cleaning
 from millpond_broker.storage.cleaning import CleanerMessage, CleaningReport

@@ -18,7 +18,7 @@ got the marker would consider the transaction open (rule 20).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeVar
 
@@ -83,7 +83,7 @@ class Rules:
     """How long a tombstone stays after its first compaction, so that readers see it. None keeps it for ever,
     since older values of its key may also remain.
     """
-    remembered: Collection[int] = frozenset()
+    remembered: frozenset[int] = frozenset()
     """The base offsets of the batches by which producers' retries are recognized (rule 16). These batches
     stay, even if no records are left in them.
     """

@@ -13,7 +13,7 @@ import sys
 from typing import Final
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.json_lines import from_line
+from millpond_broker.child_messages import from_line
 from millpond_broker.platforms import limit_memory
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import Question, encode_answer

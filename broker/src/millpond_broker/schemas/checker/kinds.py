@@ -44,10 +44,10 @@ def answer(question: Question, validator: Validator = _validator) -> Answer:
 
 
 def _compare(question: Compare) -> Answer:
-    reader, writer, lenient = question
+    reader, writer = question.reader, question.writer
     if reader.kind != writer.kind:
         return [f"one is of kind {writer.kind}, the other of kind {reader.kind}"]
-    if lenient and writer.kind == "JSON":
+    if question.lenient and writer.kind == "JSON":
         writer = _module_for_kind(writer.kind).closed(writer)
     reasons: Answer = _module_for_kind(reader.kind).compare(reader, writer)
     return reasons

@@ -1,4 +1,4 @@
-"""The messages between a broker and its checker process. `json_lines` encodes them."""
+"""The messages between a broker and its checker process. `child_messages` encodes them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.child_messages import ChildMessage, from_line, to_line
 
 
 class ResolvedSchema(NamedTuple):
@@ -20,7 +20,7 @@ class ResolvedSchema(NamedTuple):
     used: tuple[tuple[str, str, str], ...] = ()
 
 
-class Read(NamedTuple):
+class Read(ChildMessage, frozen=True):
     """Asks whether a schema is valid, and for the form in which it is stored."""
 
     schema: ResolvedSchema
@@ -29,14 +29,14 @@ class Read(NamedTuple):
     """Whether to refuse faults that leave a schema usable, which a registered schema may have."""
 
 
-class Stored(NamedTuple):
+class Stored(ChildMessage, frozen=True):
     """The answer to `Read`: the text to store, and for Protobuf the descriptor in base64."""
 
     text: str
     descriptor: str
 
 
-class Compare(NamedTuple):
+class Compare(ChildMessage, frozen=True):
     """Asks for the incompatibilities of a reader's schema with a writer's."""
 
     reader: ResolvedSchema
@@ -45,7 +45,7 @@ class Compare(NamedTuple):
     """For JSON Schema: assume that the writer writes no undeclared properties."""
 
 
-class LoadSchema(NamedTuple):
+class LoadSchema(ChildMessage, frozen=True):
     """Caches a schema in the checker process, for values that carry its id.
 
     `place` is the subject for which the schema is valid. `since` numbers the period in which it was fetched:
@@ -58,7 +58,7 @@ class LoadSchema(NamedTuple):
     schema: ResolvedSchema
 
 
-class ValidateBatch(NamedTuple):
+class ValidateBatch(ChildMessage, frozen=True):
     """Asks which values of a batch do not match the schemas of the subject `place`."""
 
     place: str
@@ -72,7 +72,7 @@ class ValidateBatch(NamedTuple):
     batch: bytes
 
 
-class Verdict(NamedTuple):
+class Verdict(ChildMessage, frozen=True):
     """The answer to `ValidateBatch`.
 
     `unknown` has the ids of schemas that must be loaded first. If there are any, no value has been checked
@@ -92,13 +92,13 @@ Question = Read | Compare | LoadSchema | ValidateBatch
 Answer = Stored | Verdict | Sequence[str]
 
 
-class Reasons(NamedTuple):
+class Reasons(ChildMessage, frozen=True):
     """The incompatibilities found by `Compare`. An empty list also acknowledges `LoadSchema`."""
 
     reasons: Sequence[str]
 
 
-class Invalid(NamedTuple):
+class Invalid(ChildMessage, frozen=True):
     """The error response of the checker process, which the broker raises as InvalidSchema."""
 
     reason: str

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
-from millpond_broker.json_lines import to_line
+from millpond_broker.child_messages import to_line
 from millpond_broker.schemas.checker.messages import (
     Answer,
     Compare,

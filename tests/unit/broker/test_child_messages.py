@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.core.storage.compaction import Rules
-from millpond_broker.json_lines import from_line, to_line
 from millpond_broker.schemas.checker.messages import LoadSchema, Question, ResolvedSchema, ValidateBatch
 from millpond_broker.storage.cleaning import CleanerMessage, CleaningJob, CleaningReport, DiskFailed
 from millpond_broker.storage.segments import SegmentInfo
@@ -23,7 +23,8 @@ JOB = CleaningJob(
         now_ms=3,
         delete_retention_ms=None,
         remembered=frozenset({2}),
-        aborted=((1, 2),),
+        aborted=[(1, 2)],
+        unwanted=[],
     ),
     segment_bytes=6,
     index_interval_bytes=7,
@@ -36,7 +37,7 @@ JOB = CleaningJob(
         (JOB, CleaningJob),
         (CleaningReport(1, 2, None), CleanerMessage),
         (DiskFailed(None, "a\nb"), CleanerMessage),
-        (LoadSchema("s", 1, 2, ResolvedSchema("avro", "ä", "", (("a", "b", "c"),))), Question),
+        (LoadSchema("s", 1, 2, ResolvedSchema("avro", "ä\ud800", "", (("a", "b", "c"),))), Question),
         (ValidateBatch("s", 1, 0, (3,), False, bytes(range(256))), Question),
     ],
 )
