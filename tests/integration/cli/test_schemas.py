@@ -29,6 +29,7 @@ def test_schemas_are_registered_checked_shown_and_deleted(cli: Cli, tmp_path: Pa
     cli.text("schema", "register", subject, str(file))
     assert [each["version"] for each in cli.json("schema", "ls", subject)] == [1, 2]
     assert json.loads(cli.text("schema", "show", subject, "1")) == ORDER
+    assert f"did you mean {subject!r}?" in cli.refusal("schema", "show", f"{subject}s")
     assert cli.text("schema", "delete", subject) == f"deleted {subject}, versions 1, 2\n"
     assert "no subject" in cli.refusal("schema", "show", subject)
     assert [each["deleted"] for each in cli.json("schema", "ls", subject, "--deleted")] == [True, True]

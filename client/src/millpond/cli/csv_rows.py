@@ -6,6 +6,7 @@ import csv
 import io
 import re
 from collections import Counter
+from inspect import GEN_CLOSED, getgeneratorstate
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -81,14 +82,15 @@ class CsvRows:
         if not self._names:
             del lines[: self._read_header(lines[:SAMPLE_LINES])]
         found, taken = [], 0
-        reader = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=self._is_spaced, strict=True)
+        unread = (line for line in lines)
+        reader = csv.reader(unread, delimiter=self._delimiter, skipinitialspace=self._is_spaced, strict=True)
         try:
             for cells in reader:
                 if row := self._object_of(cells):
                     found.append(json.encode(row))
                 taken = reader.line_num
         except csv.Error as error:
-            is_open = "unexpected end" in str(error)
+            is_open = getgeneratorstate(unread) == GEN_CLOSED  # the reader has asked for a further line
             if is_end or not is_open:
                 reason = "a quote is not closed" if is_open else error
                 self.wrong = (

@@ -15,6 +15,17 @@ _values_in: Final = json.Decoder(Raw).decode_lines
 _elements_of: Final = json.Decoder(list[Raw]).decode
 
 
+def _is_about_the_end(error: Exception) -> bool:
+    """Whether an error says that the input ends too early. msgspec has no class or code for that, so this
+    compares it with the error for such an input.
+    """
+    try:
+        _values_in(b"[")
+    except DecodeError as incomplete:
+        return error.args == incomplete.args
+    raise AssertionError("an open array is not JSON")
+
+
 class JsonValues:
     """Splits pieces of UTF-8 into the values that follow each other, and arrays into their elements. With
     `keeps_lines`, several arrays that are on a line each stay whole. Both methods raise ValueError.
@@ -43,7 +54,7 @@ class JsonValues:
             try:
                 values = _values_in(text[: max(0, end)])
             except (DecodeError, RecursionError) as error:
-                if "truncated" not in str(error):
+                if not _is_about_the_end(error):
                     raise self._not_json(error) from None
             else:
                 if self._count + len(values) > 1 or (values and text.lstrip()[:1] != b"["):

@@ -39,6 +39,7 @@ from millpond.cli.definitions.reading import read
         ("queue_defaults:\n  a:\n    retries: 3", 3, "the wait before each retry"),
         ("queue_defaults:\n  a:\n    webhook_secret: whsec_x", 3, "does not belong in this file"),
         ("rules:\n  *:\n    - read cluster", 2, "in quotes"),
+        ("queue_defaults:\n  *mail: {}", 2, "in quotes"),
         ("rules:\n  a:\n    - read cluster\n    - wirte topic:a", 4, "did you mean write?"),
         ("rules:\n  a:\n    - read: topic:a", 3, "a right and a resource"),
         ("rules:\n  a: read topic:a", 2, "takes a list"),

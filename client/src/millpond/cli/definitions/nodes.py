@@ -103,6 +103,13 @@ def _count_values(events: Iterable[Any]) -> None:
             raise Unreadable(1, "is nested too deeply")
 
 
+def _is_about_alias(error: yaml.MarkedYAMLError, text: str) -> bool:
+    """Whether the parser has taken a `*` for the start of an alias."""
+    if error.context_mark is None:
+        return isinstance(error, yaml.composer.ComposerError)  # its other errors name a second place
+    return isinstance(error, yaml.scanner.ScannerError) and text.startswith("*", error.context_mark.index)
+
+
 def document_of(text: str) -> Value:
     """Parse the text. Raises Unreadable."""
     try:
@@ -111,9 +118,9 @@ def document_of(text: str) -> Value:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         reason = ", ".join(filter(None, (error.context, error.problem)))
-        if "alias" in reason:
+        if _is_about_alias(error, text):
             reason += "; put a name that begins with * in quotes"
-        elif "'\\t'" in reason:
+        elif isinstance(error, yaml.scanner.ScannerError) and mark and text.startswith("\t", mark.index):
             reason = "a tab; use spaces"
         line = mark.line + 1 if mark else 1
         if found := _NO_BREAK_SPACE.search("\n".join(text.split("\n")[:line])):
