@@ -30,6 +30,10 @@ def statuses(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
                 self.end_headers()
                 self.wfile.write(body)
 
+        def do_PUT(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.do_GET()
+
         def log_message(self, *_: object) -> None:
             pass
 
@@ -59,6 +63,16 @@ async def test_a_store_that_is_away_is_asked_again_and_one_that_refuses_is_not(s
     async with opened("s3://bucket/path", timeout=0) as store:
         with pytest.raises(OSError, match="503"):
             await store.names("files")
+
+
+async def test_a_store_without_conditional_writes_is_recognized(statuses: list[int]) -> None:
+    async with opened("s3://bucket/path") as store:
+        statuses += [501]
+        with pytest.raises(NotImplementedError):
+            await store.write_if("lock", b"data", None)
+        statuses += [403]
+        with pytest.raises(OSError, match="403"):
+            await store.write_if("lock", b"data", None)
 
 
 @pytest.mark.parametrize(
