@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import ssl
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import pytest
 
+from millpond._local.certificates import Authority
 from millpond.backup import bucket, bucket_lock, opened
 from millpond.errors import DirectoryInUse, InvalidConfig
 from tests.integration.backup.object_store import bucket_served
@@ -63,6 +67,21 @@ async def test_a_store_that_is_away_is_asked_again_and_one_that_refuses_is_not(s
     async with opened("s3://bucket/path", timeout=0) as store:
         with pytest.raises(OSError, match="503"):
             await store.names("files")
+
+
+@pytest.mark.usefixtures("statuses")
+async def test_a_store_with_an_untrusted_certificate_is_not_asked_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    issued = Authority(tmp_path).broker(["localhost"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(issued.certificate, issued.key)
+    async with await asyncio.start_server(lambda _, it: it.close(), "127.0.0.1", 0, ssl=context) as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        async with opened("s3://bucket/path", timeout=1) as store:
+            with pytest.raises(OSError, match="certificate is not trusted"):
+                await store.names("files")
+    assert "trying again" not in caplog.text
 
 
 async def test_a_store_without_conditional_writes_is_recognized(statuses: list[int]) -> None:
