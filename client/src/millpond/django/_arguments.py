@@ -4,7 +4,6 @@ As for any job, arguments are stored by name. A note of the job says how many we
 
 A decorator may take other arguments than the function that it wraps. If a call fits only the decorator's
 signature, its keyword arguments are stored by name, and its positional arguments as a list under `UNNAMED`.
-Workers of earlier releases know no such parameter, and leave the job alone.
 
 If a decorator adds or removes arguments, callers should pass by keyword those that `unique`, `limit`, `rate`
 or `fair` name. Otherwise a job can get the wrong key, and `enqueue` warns of that.

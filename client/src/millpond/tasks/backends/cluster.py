@@ -190,7 +190,7 @@ class ClusterPort(RealPort):
             raise
 
     async def _allow_large_values(self) -> None:
-        """Make the cluster take the app's `value_bytes_max`. Raises UnsupportedFormat and InvalidConfig."""
+        """Make the cluster take the app's `value_bytes_max`. Raises InvalidConfig."""
         if not self._sizes.is_raised:
             return
         await self._sizes.raise_in_topics()
