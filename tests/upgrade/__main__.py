@@ -74,7 +74,7 @@ async def upgrade(code: Path) -> Account:
             say("the cluster has the feature level of the new version")
             await clients.progress()
             await clients.written()
-            await clients.arrived({"the old client", "the new client"}, group=True, jobs=True)
+            await clients.arrived({"the old client", "the new client"})
             await account.audit(client)
             say("everything was compared")
         finally:

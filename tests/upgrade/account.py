@@ -46,16 +46,14 @@ class Account:
             case ["failed", what]:
                 self.wrong.append(f"{client}: {what}")
 
-    def missing(self, readers: set[str], *, group: bool, jobs: bool) -> dict[str, int]:
+    def missing(self, readers: set[str]) -> dict[str, int]:
         """How many of the records and jobs that were acknowledged have not reached whom they should."""
         records = self.sent["records"].items()
         found = {
             client: sum(self.read[client].get(at) != value for at, value in records) for client in readers
         }
-        if group:
-            found["the group"] = sum(at not in self.processed for at, _ in records)
-        if jobs:
-            found["the workers"] = sum(value not in self.done for value in self.sent["jobs"].values())
+        found["the group"] = sum(at not in self.processed for at, _ in records)
+        found["the workers"] = sum(value not in self.done for value in self.sent["jobs"].values())
         return {who: count for who, count in found.items() if count}
 
     async def audit(self, client: Client) -> None:

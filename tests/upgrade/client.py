@@ -1,7 +1,7 @@
 """A client of one version, in a process of its own: it writes, reads and works, and tells what became of
 each record.
 
-`clients.py` runs this with the code of each release, so it uses only what they have: `client.py
+`clients.py` runs this with the code of the previous release too, so it uses only what that has: `client.py
 NAME ROLE…`, with the addresses of brokers in MILLPOND_BOOTSTRAP. Each line of its output is a JSON array. It
 stops writing at the first line of its standard input, and everything else at the second.
 """

@@ -73,12 +73,12 @@ class Clients:
         await self.tell_all()
         await self._until(lambda: self._written >= self._running.keys())
 
-    async def arrived(self, readers: set[str], *, group: bool, jobs: bool) -> None:
+    async def arrived(self, readers: set[str]) -> None:
         """Until everything has reached whom it should, or for too long."""
         try:
-            await self._until(lambda: not self._account.missing(readers, group=group, jobs=jobs))
+            await self._until(lambda: not self._account.missing(readers))
         except TimeoutError:
-            missing = self._account.missing(readers, group=group, jobs=jobs)
+            missing = self._account.missing(readers)
             self._account.wrong += [f"{count} have not reached {who}" for who, count in missing.items()]
 
     async def _until(self, is_so: Callable[[], bool]) -> None:

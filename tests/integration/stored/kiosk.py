@@ -1,7 +1,7 @@
 """An app whose worker is killed inside timeouts and a refund.
 
 As a program, it is a worker of an earlier release that stays in the steps of `INTERRUPTED`:
-`kiosk.py BOOTSTRAP EFFECTS`. That worker has `graceful_cancel=True` in place of `undoing()`.
+`kiosk.py BOOTSTRAP EFFECTS [graceful]`. The last word selects `graceful_cancel=True` in place of `undoing()`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ class Order(BaseModel):
     note: str | None = None
 
 
-def declare(app: App, effects: Path, *, hanging: tuple[str, ...] = ()) -> dict[str, Any]:
+def declare(
+    app: App, effects: Path, *, hanging: tuple[str, ...] = (), is_graceful: bool = False
+) -> dict[str, Any]:
     """Return the tasks by name. Each step that begins adds its name to the file `effects`."""
 
     async def act(name: str) -> str:
@@ -56,14 +58,14 @@ def declare(app: App, effects: Path, *, hanging: tuple[str, ...] = ()) -> dict[s
         try:
             await current().await_signal("never")
         except JobCancelled:
-            with nullcontext() if hanging else current().undoing():
+            with nullcontext() if is_graceful else current().undoing():
                 await steps("restock", "refund", "apologise")
             raise
 
     async def ordered(order: Order) -> str:
         return repr(order)
 
-    options = {"graceful_cancel": True} if hanging else {}
+    options = {"graceful_cancel": True} if is_graceful else {}
     return {
         body.__name__: app.task(name=body.__name__, retries=[0.01] * 5, **options)(body)
         for body in (in_time, expired, cancelled, ordered)
@@ -72,7 +74,7 @@ def declare(app: App, effects: Path, *, hanging: tuple[str, ...] = ()) -> dict[s
 
 async def begin_jobs(app: App, effects: Path) -> None:
     """Begin a job of each task, whose id is the task's name, and work until killed."""
-    tasks = declare(app, effects, hanging=("quote", *INTERRUPTED))
+    tasks = declare(app, effects, hanging=("quote", *INTERRUPTED), is_graceful="graceful" in sys.argv[3:])
     async with app.running():
         ordered = await tasks["ordered"].using(id="ordered").aenqueue(Order(item="tea"))
         await ordered.aresult(60)

@@ -14,13 +14,14 @@ import pytest
 from millpond.tasks import App, JobFailed
 from tests.integration.stored import kiosk
 from tests.integration.stored.make import RELEASES_OF
-from tests.support.history import SOURCES, extract_source
+from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import WAIT_SECONDS, until
 from tests.upgrade.cluster import UpgradedCluster
 
 pytestmark = pytest.mark.real
 
 RUN_ONCE = ("reserve", "ship", "look", "quote", "estimate", "offer", "debit", "restock", "apologise")
+LAST_WITH_GRACEFUL_CANCEL = "596048cbc"
 
 
 @pytest.mark.parametrize("release", RELEASES_OF["jobs"])
@@ -33,7 +34,9 @@ async def test_jobs_that_a_released_worker_left_in_a_timeout_or_a_refund_go_on(
     effects = tmp_path / "effects"
     effects.touch()
     async with UpgradedCluster(tmp_path, brokers=1) as cluster:
-        command = sys.executable, "-P", kiosk.__file__, cluster.bootstrap, effects
+        command = [sys.executable, "-P", kiosk.__file__, cluster.bootstrap, str(effects)]
+        if RELEASED.index(release) <= RELEASED.index(LAST_WITH_GRACEFUL_CANCEL):
+            command.append("graceful")
         worker = await asyncio.create_subprocess_exec(*command, env=environment)
         try:
             await until(lambda: set(kiosk.INTERRUPTED) <= set(effects.read_text().split()))
