@@ -10,6 +10,7 @@ import pytest
 from millpond._transport.admin.topics import reassign
 from millpond.backup._installing import create_topic
 from millpond.cli.health import problems_of
+from millpond.errors import InvalidConfig
 from tests.sim.cluster import world as worlds
 from tests.sim.cluster.script import health_problems, play, replica, state_of, within
 
@@ -106,6 +107,16 @@ def test_a_rebalance_keeps_any_limit_that_a_user_has_set():
         await client.admin.rebalance(replicas=3)
         await client.admin.cancel_moves()
         assert await rate_of(client) == 3333333
+
+    play(story)
+
+
+def test_an_older_client_learns_that_its_throttle_would_be_ignored():
+    async def story(world, client):
+        await client.admin.create_topic("t", partitions=1, replicas=1)
+        with pytest.raises(InvalidConfig) as raised:
+            await client.admin.alter_topic("t", config={"catch_up_rate": THROTTLE_AT_LEVEL_26})
+        assert raised.value.key == "catch_up_rate"
 
     play(story)
 

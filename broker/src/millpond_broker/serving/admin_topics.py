@@ -23,6 +23,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.ranges import OffsetSet
+from millpond.wire.rebalance_throttle import decode_throttle
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.companions import (
     check_no_priorities,
@@ -377,13 +378,15 @@ class Topics:
         return results
 
     def _check_feature_level(self, config: Mapping[str, str]) -> None:
-        """Reject settings that the cluster's feature level does not support yet."""
+        """Reject settings that the cluster's feature level does not support yet, or no longer."""
         level = self._metadata.image.feature_level
         if (needed := needs_level(config)) > level:
             raise BrokerNotReady(
                 reason=f"these settings need feature level {needed}, and the cluster has {level}: upgrade all"
                 " brokers first"
             )
+        if decode_throttle(TopicConfig.parse(config).catch_up_rate):
+            raise InvalidConfig(key="catch_up_rate", reason="no longer holds a throttle; upgrade this client")
 
     def _check_record_size(self, config: TopicConfig, named: Mapping[str, str]) -> None:
         """Refuse a record_bytes_max that this broker cannot honour, if it is among the `named` settings of
