@@ -43,10 +43,10 @@ PYTEST_IN_TURN = $(BIN)/python -m pytest --quiet $(call TIMED)
 
 # Every test is in the default selection (tests/conftest.py) or one of these, or is marked `foreign` and has
 # its own target. pyproject.toml describes the markers.
-NO_PROOF := not simulated and not real and not planted
+NO_PROOF := not simulations and not proofs and not planted
 INTEGRATION := $(NO_PROOF) and integration and not everyday and not foreign
-PROOFS := real and not foreign
-SIMULATIONS := simulated and not planted
+PROOFS := proofs and not foreign
+SIMULATIONS := simulations and not planted
 
 # With GATE=1, targets run only the tests marked `gate`, and install only what those need.
 ONLY_GATE = $(if $(GATE),-m gate)
@@ -262,7 +262,7 @@ planted: $(VENV)/.installed-dev ## check that the simulations find every planted
 	$(PYTEST) -m planted $(PYTEST_ARGS)
 
 pythons: $(VENV)/.installed-test ## run interpreter-dependent tests: PYTHON=python3.13 VENV=.venv-3.13
-	$(PYTEST) -m 'interpreter and not portable and not simulated and not planted and not foreign' $(PYTEST_ARGS)
+	$(PYTEST) -m 'pythons and not portable and not simulations and not planted and not foreign' $(PYTEST_ARGS)
 
 systems: $(VENV)/.installed-dev ## run type checks and simulations for macOS and Windows
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin client/src broker/src

@@ -50,7 +50,7 @@ if "EXAMPLES" not in os.environ:
     assert hasattr(providers, "_get_local_constants")
     providers._get_local_constants = lambda: providers._local_constants
 
-NO_PROOF = "not simulated and not real and not planted"
+NO_PROOF = "not simulations and not proofs and not planted"
 DEFAULT_SELECTION = f"{NO_PROOF} and not integration and not foreign or {NO_PROOF} and everyday"
 """The tests of `make test` and of a bare `pytest`. It has no parentheses, so `may_select` can read it."""
 TOGETHER = (
@@ -169,7 +169,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Give a test the marks of the folders above it, and a simulation its time limit."""
     for kind in kinds_of(item.path.parent):
         item.add_marker(kind)
-    if item.get_closest_marker("simulated"):
+    if item.get_closest_marker("simulations"):
         item.add_marker(pytest.mark.timeout(SIMULATION_SECONDS_MAX), append=False)
 
 
@@ -193,7 +193,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     has_brokers = item.get_closest_marker("integration") or _is_in(item, "tests/contract")
     if item.get_closest_marker("new_interpreter") or not has_brokers:
         return (yield)
-    with FORKS.in_use(tests_the_interpreter=item.get_closest_marker("interpreter") is not None):
+    with FORKS.in_use(tests_the_interpreter=item.get_closest_marker("pythons") is not None):
         return (yield)
 
 

@@ -49,9 +49,9 @@ def test_no_file_repeats_a_mark_of_its_folder():
 
 
 SHARES_OF_THE_GATE = {
-    "integration": ("integration and not real and not foreign and not everyday", "integration"),
-    "proofs": ("real and not foreign", "integration"),
-    "simulations": ("simulated", "."),
+    "integration": ("integration and not proofs and not foreign and not everyday", "integration"),
+    "proofs": ("proofs and not foreign", "integration"),
+    "simulations": ("simulations", "."),
     "kafka": ("foreign", "integration/kafka"),
     "go": ("foreign", "integration/go"),
     "django": ("foreign", "integration/databases"),
@@ -110,23 +110,23 @@ def test_each_folder_that_needs_further_parts_exists_and_has_one_row():
     ("expression", "is_imported"),
     [
         ("", True),
-        ("real", True),
-        ("simulated or real", True),
-        ("real and interpreter and not timeout", True),
-        ("not (simulated and real)", True),
-        ("simulated", False),
-        ("not simulated and not real", False),
-        ("interpreter and not real", False),
+        ("proofs", True),
+        ("simulations or proofs", True),
+        ("proofs and pythons and not timeout", True),
+        ("not (simulations and proofs)", True),
+        ("simulations", False),
+        ("not simulations and not proofs", False),
+        ("pythons and not proofs", False),
     ],
 )
 def test_a_file_is_imported_unless_its_marks_rule_it_out(tmp_path, expression, is_imported):
-    (tmp_path / "conftest.py").write_text("pytestmark = pytest.mark.interpreter\n")
-    (tmp_path / "test_it.py").write_text("pytestmark = [\n    pytest.mark.real,\n]\n")
+    (tmp_path / "conftest.py").write_text("pytestmark = pytest.mark.pythons\n")
+    (tmp_path / "test_it.py").write_text("pytestmark = [\n    pytest.mark.proofs,\n]\n")
     assert may_select(expression, tmp_path / "test_it.py") == may_select(expression, tmp_path) == is_imported
 
 
 def test_a_file_with_one_proof_is_imported_for_the_proofs_and_for_the_other_tests(tmp_path):
-    (tmp_path / "test_it.py").write_text("@pytest.mark.real\ndef test_kills(): ...\n")
-    assert may_select("real and not alone", tmp_path)
-    assert may_select("not simulated and not real", tmp_path)
-    assert not may_select("simulated", tmp_path)
+    (tmp_path / "test_it.py").write_text("@pytest.mark.proofs\ndef test_kills(): ...\n")
+    assert may_select("proofs and not alone", tmp_path)
+    assert may_select("not simulations and not proofs", tmp_path)
+    assert not may_select("simulations", tmp_path)

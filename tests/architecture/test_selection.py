@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 SAMPLE = """\
 from pytest import mark as kind
 def test_quick(): ...
-@kind.real
+@kind.proofs
 def test_proof(): ...
 """
 
@@ -31,7 +31,7 @@ def test_the_default_selection_applies_unless_tests_are_named(tmp_path, argument
     (tmp_path / "tests").mkdir()
     shutil.copy(ROOT / "tests/conftest.py", tmp_path / "tests")
     (tmp_path / "tests/test_sample.py").write_text(SAMPLE)
-    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers = real\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers = proofs\n")
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     environment.pop("PYTEST_XDIST_WORKER", None)
     command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", *arguments]

@@ -13,7 +13,7 @@ from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 RECORDS = 1_000_000
 BATCH_RECORDS = 5_000

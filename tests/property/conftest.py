@@ -2,4 +2,4 @@
 
 import pytest
 
-pytestmark = pytest.mark.simulated
+pytestmark = pytest.mark.simulations

@@ -12,9 +12,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-OF_SINGLE_TESTS: Final = frozenset({"everyday", "gate", "simulated", "planted", "real", "foreign"})
+OF_SINGLE_TESTS: Final = frozenset({"everyday", "gate", "simulations", "planted", "proofs", "foreign"})
 """The marks that a single test may have, as well as a file or folder."""
-KINDS: Final = OF_SINGLE_TESTS | {"integration", "alone", "interpreter", "portable"}
+KINDS: Final = OF_SINGLE_TESTS | {"integration", "alone", "pythons", "portable"}
 """The marks that a `pytestmark` gives. `pyproject.toml` describes them."""
 
 _STATEMENT: Final = re.compile(r"^pytestmark = (\[.*?\]$|[^\n]*)", re.MULTILINE | re.DOTALL)

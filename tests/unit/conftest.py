@@ -2,4 +2,4 @@
 
 import pytest
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons

@@ -27,7 +27,7 @@ def approve_those_that_ask(unapproved):
     return not unapproved
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_nothing_whose_outcome_was_stored_runs_again(tmp_path):
     (runs := tmp_path / "runs").touch()
     command = [sys.executable, "-c", "from tests.integration.agents.crowd import app; app.run()"]

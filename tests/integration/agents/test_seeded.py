@@ -31,7 +31,7 @@ def verdict(seed, job, expected):
         return "reported"
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.search
 def test_each_job_equals_its_undisturbed_run_or_is_reported(tmp_path):
     (file := tmp_path / "events").touch()

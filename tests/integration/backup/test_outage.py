@@ -21,7 +21,7 @@ async def values(client, topic):
         return sorted([record.value async for record in consumer])
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_backup_saves_all_but_a_partition_that_is_down_and_keeps_what_it_had_of_that(tmp_path):
     where = str(tmp_path / "backup")
     with LocalCluster(brokers=3) as cluster:

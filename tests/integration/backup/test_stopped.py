@@ -51,7 +51,7 @@ def scratch(tmp_path, monkeypatch):
     assert not list(path.glob("millpond-backup-*"))
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_the_manual_brings_everything_of_a_killed_broker_to_a_new_cluster(tmp_path, scratch):
     async with LocalCluster() as old, LocalCluster() as new:
         backup, restore = commands(tmp_path / "backups", data_of(old))
@@ -80,7 +80,7 @@ async def test_the_manual_brings_everything_of_a_killed_broker_to_a_new_cluster(
         assert (done.returncode, " 0 new records" in done.stdout) == (0, False), done.stderr
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_superseded_voter_gives_what_it_has_and_names_what_it_lacks(tmp_path):
     async with LocalCluster(brokers=3) as old:
         async with old.client(timeout=60.0) as client:
@@ -105,7 +105,7 @@ async def test_a_superseded_voter_gives_what_it_has_and_names_what_it_lacks(tmp_
         assert set() < set(await disasters.values(client, "scratch")) < set(disasters.VALUES)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_an_open_transaction_holds_nothing_up(tmp_path):
     async with LocalCluster() as old, LocalCluster() as new:
         async with old.client() as client:
@@ -128,7 +128,7 @@ async def test_an_open_transaction_holds_nothing_up(tmp_path):
             assert await disasters.values(client) == [b"behind it"]
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_the_copy_is_private_and_does_nothing_by_itself(monkeypatch):
     def eager(path, environ, settings):
         more = {"limits.upkeep_ms": "100", "queues.webhook_networks": "127.0.0.1"}
@@ -190,7 +190,7 @@ async def test_a_broker_that_was_stopped_in_order_lacks_nothing(tmp_path):
     assert (done.returncode, "1 topic with 300 records" in done.stdout) == (0, True), done.stderr
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_missing_segment_in_the_middle_makes_the_snapshot_incomplete(tmp_path):
     async with LocalCluster() as old:
         async with old.client() as client, client.producer() as producer:

@@ -28,7 +28,7 @@ from tests.support.raw_client import RawClient, batch, code_of, detail_of
 from tests.support.served_broker import Served
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 STREAMS = 2000

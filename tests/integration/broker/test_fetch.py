@@ -19,7 +19,7 @@ from tests.support.raw_client import Bidi, RawClient, batch, code_of, detail_of,
 from tests.support.served_broker import OPTIONS, Served, serving
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.everyday, pytest.mark.interpreter]
+pytestmark = [pytest.mark.everyday, pytest.mark.pythons]
 
 
 MIB = 1 << 20

@@ -19,7 +19,7 @@ from tests.support.raw_client import RawClient
 from tests.support.served_broker import OPTIONS, serving
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 GROUPS = 1000

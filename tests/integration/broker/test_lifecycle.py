@@ -18,7 +18,7 @@ from tests.sim.disk import SimFiles
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import DiskOnThread, serving
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 def image_of(cluster: metadata_pb2.ClusterMetadata) -> tuple[int, int]:
@@ -241,7 +241,7 @@ async def test_a_full_disk_refuses_records_serves_reads_and_recovers_by_itself()
         assert result.base_offset == 1
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize("seed", range(20))
 async def test_acknowledged_records_survive_a_power_loss(seed: int) -> None:
     """The real runtime on a disk that drops unsynced bytes and names, each by itself."""

@@ -25,7 +25,7 @@ from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, code_of, now_ms
 from tests.support.served_broker import Served
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 CRC_AT = CRC_START - 4

@@ -18,7 +18,7 @@ import pytest
 from millpond._local.ports import free_ports
 from tests.support.awake import awake
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 SECONDS_MAX = 30
@@ -126,7 +126,7 @@ subprocess.run(sys.argv[2:], stdin=None if sys.argv[1] == "closed" else open(sys
 """
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize("stdin", ["/dev/null", "a-file", "closed"])
 def test_a_broker_can_end_with_its_parent_without_a_pipe_from_it(tmp_path, stdin):
     (tmp_path / "a-file").write_text("not read")

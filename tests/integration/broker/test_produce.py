@@ -18,7 +18,7 @@ from tests.integration.broker.conftest import NewTopic
 from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
 from tests.support.served_broker import Served
 
-pytestmark = [pytest.mark.everyday, pytest.mark.interpreter]
+pytestmark = [pytest.mark.everyday, pytest.mark.pythons]
 
 
 async def test_each_batch_gets_the_offset_of_its_first_record(raw: RawClient, new_topic: NewTopic) -> None:
@@ -236,7 +236,7 @@ async def test_a_stream_over_its_bound_is_not_read_on(
     assert served.broker.unanswered_bytes == 0
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @settings(max_examples=300, suppress_health_check=list(HealthCheck))
 @given(st.data())
 async def test_a_flipped_byte_is_refused_or_changes_nothing(

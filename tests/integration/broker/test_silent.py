@@ -17,7 +17,7 @@ from tests.support.waiting import until
 CONNECTIONS = 500
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_strangers_who_say_nothing_are_sent_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -40,7 +40,7 @@ HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)
 """What an HTTP/2 connection begins with, and settings that change nothing."""
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_strangers_who_say_just_enough_leave_room_for_logs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

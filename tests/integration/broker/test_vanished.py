@@ -12,7 +12,7 @@ from tests.support.served_broker import serving
 from tests.support.waiting import until
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_the_streams_of_a_client_that_vanished_end(tmp_path, monkeypatch):
     """With a twentieth of the times in use."""
     in_use = (SILENCE_MS, PING_ANSWER_MS_MAX)

@@ -11,7 +11,7 @@ from tests.integration.celery.calls import ask, result, task
 from tests.integration.celery.project import make_app
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_first_worker_starts_answers_and_sends_results_of_rpc(with_worker, tmp_path, monkeypatch):
     reserve_bytes = shutil.disk_usage(tmp_path).free * 4 // 3
     with LocalCluster(data_dir=tmp_path, config={"limits.reserve_bytes": reserve_bytes}) as cluster:

@@ -12,7 +12,7 @@ import pytest
 from millpond.testing import LocalCluster
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 TASKS = 16
 CHILDREN = 2

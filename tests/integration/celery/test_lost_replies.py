@@ -11,7 +11,7 @@ from millpond.celery.session import session_of
 from millpond.testing import LocalCluster
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 def payloads(queue):

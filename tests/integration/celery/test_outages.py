@@ -18,7 +18,7 @@ from tests.integration.celery.project import make_app, run_as_worker, seven
 from tests.support.awake import awake
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 KINDS = ("chain", "callback", "chord", "retry")
 LIMIT_SECONDS = 6

@@ -124,14 +124,14 @@ def test_a_running_task_is_inspected_and_terminated(app, tmp_path):
         running.get(timeout=WAIT_SECONDS)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_child_that_replaces_one_killed_at_its_time_limit_stores_results(app):
     with pytest.raises(TimeLimitExceeded):
         result(task(app, "hang"))
     assert result(group([task(app, "echo", number) for number in range(4)], app=app)) == [0, 1, 2, 3]
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_task_that_calls_the_cluster_all_the_time_meets_its_time_limit(app):
     with pytest.raises(TimeLimitExceeded):
         result(task(app, "report_for_ever"))
@@ -183,7 +183,7 @@ def test_a_record_that_is_no_message_becomes_a_dead_letter(app, admin, millpond_
     assert "cannot be decoded" in block_until(lambda: dead_reason(app, admin, name))
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_task_that_kills_its_process_ends_as_a_dead_letter(app, admin):
     admin.alter_queue(*queue_of(app), retries=[0])
     killer = task(app, "kill_own_process").delay()
@@ -191,7 +191,7 @@ def test_a_task_that_kills_its_process_ends_as_a_dead_letter(app, admin):
     assert admin.find_message(*queue_of(app), key=killer.id.encode()).attempts == 2
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_member_that_dies_between_its_result_and_its_count_starts_the_body(app):
     header = [task(app, "echo", 1), task(app, "store_success_and_die", 2)]
     assert result(chord(header, task(app, "echo"), app=app)) == [1, 2]

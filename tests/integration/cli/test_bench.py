@@ -70,7 +70,7 @@ def test_ctrl_c_leaves_no_topic_behind(cli: Cli) -> None:
     assert "bench-" not in cli.text("topic", "ls")
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_load_is_judged(cli: Cli) -> None:
     """A busy machine keeps up no rate for certain, so the load that passes is a single message."""
     load = ("bench", "load", "--seconds", "1")

@@ -16,7 +16,7 @@ import pytest
 from millpond.testing import LocalCluster
 from tests.support.cli import DEADLINE_SECONDS, Cli
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 def fill(cli: Cli, topic: str, count: int) -> None:
@@ -66,7 +66,7 @@ def test_a_reader_that_leaves_is_noticed_although_nothing_more_comes(cli: Cli) -
         assert process.wait(DEADLINE_SECONDS) == 0
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_reader_that_pauses_loses_nothing(cli: Cli) -> None:
     topic = cli.topic()
     fill(cli, topic, 100_000)
@@ -91,7 +91,7 @@ def test_following_shows_what_comes_and_ctrl_c_ends_it_quietly_with_130(cli: Cli
     assert process.returncode == 130
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_following_waits_for_a_cluster_that_is_away_and_says_so_once() -> None:
     with LocalCluster() as cluster:
         cli = Cli(cluster.bootstrap)
@@ -218,7 +218,7 @@ def own() -> Iterator[tuple[LocalCluster, Cli]]:
         yield cluster, Cli(cluster.bootstrap)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_broker_that_restarts_is_waited_for(own: tuple[LocalCluster, Cli]) -> None:
     cluster, cli = own
     topic = cli.topic()
@@ -240,7 +240,7 @@ def test_a_broker_that_restarts_is_waited_for(own: tuple[LocalCluster, Cli]) -> 
         reader.communicate(timeout=DEADLINE_SECONDS)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_broker_that_stays_away_is_a_failure_that_says_how_far_it_came(
     own: tuple[LocalCluster, Cli],
 ) -> None:

@@ -32,7 +32,7 @@ from tests.support.cli import COMMAND, DEADLINE_SECONDS, Cli
 from tests.support.mqtt_client import MqttClient
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 def runs(pid: int) -> bool:

@@ -82,7 +82,7 @@ def _health(working) -> tuple[int, dict[str, object]]:
         return error.code, json.load(error)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_handler_that_hangs_makes_the_worker_unhealthy(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "sums.py").write_text(SUMS)
     topic = cli.topic()
@@ -97,7 +97,7 @@ def test_a_handler_that_hangs_makes_the_worker_unhealthy(cli: Cli, tmp_path: Pat
         working.kill()
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_several_processes_share_the_work_and_replace_one_that_dies(cli: Cli, tmp_path: Path) -> None:
     (tmp_path / "sums.py").write_text(SUMS)
     topic = cli.topic()
@@ -189,7 +189,7 @@ def test_a_module_that_does_not_import_shows_where(cli: Cli, tmp_path: Path) -> 
     assert b'broken.py", line 2' in told
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_pool_outlasts_an_outage_in_which_one_of_its_processes_dies(tmp_path: Path) -> None:
     (tmp_path / "sums.py").write_text(SUMS)
     with (

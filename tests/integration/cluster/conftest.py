@@ -12,7 +12,7 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.support.cluster import healed, revive
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 @pytest.fixture(scope="module")

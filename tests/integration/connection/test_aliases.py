@@ -20,7 +20,7 @@ from tests.support.misadvertised import MisadvertisedCluster, dead_addresses
 from tests.support.proxy import Wire
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 FORKING_PROGRAM = """
 import os, millpond.sync

@@ -13,7 +13,7 @@ from millpond._transport.connection.connection import Connection
 from millpond.errors import ClientClosed, ClusterUnavailable, OperationTimeout
 from tests.support.scripted_broker import ScriptedBroker
 
-pytestmark = [pytest.mark.everyday, pytest.mark.interpreter]
+pytestmark = [pytest.mark.everyday, pytest.mark.pythons]
 
 
 @pytest_asyncio.fixture

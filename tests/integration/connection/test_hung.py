@@ -17,7 +17,7 @@ from millpond_broker.rpc.server import PING_INTERVAL_MS_MIN
 METADATA = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_watch_of_a_broker_that_hangs_ends_as_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is under way but the watch, which waits for whatever comes. A tenth of the times in use."""
     in_use = (KEEPALIVE_MS, KEEPALIVE_ANSWER_MS_MAX)

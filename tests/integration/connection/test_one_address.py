@@ -32,7 +32,7 @@ from tests.support.cluster import values
 from tests.support.proxy import Wire
 from tests.support.served_broker import serving
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 WAIT_SECONDS = 60
 

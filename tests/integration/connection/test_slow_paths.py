@@ -18,7 +18,7 @@ from millpond_broker.serving.produce import ProduceSession
 from tests.support.served_broker import serving
 from tests.support.waiting import WAIT_SECONDS, until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 PING_FRAME = b"\0\0\x08\x06\0\0\0\0\0"
 

@@ -22,7 +22,7 @@ from millpond.v1.metadata_pb2 import TunnelRequest
 from millpond_broker.rpc.tunnel import CONNECTION_TUNNELS_MAX, PIECE_BYTES, client_ports_of
 from tests.support.cluster import values
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 async def test_records_cross_tunnels_with_tls_and_a_token_until_there_is_a_direct_way(

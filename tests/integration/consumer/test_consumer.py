@@ -18,7 +18,7 @@ from tests.integration.consumer.writing import KEPT, write
 from tests.support.leaks import descriptors
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.everyday, pytest.mark.interpreter]
+pytestmark = [pytest.mark.everyday, pytest.mark.pythons]
 
 
 @pytest.mark.parametrize("stop", ["end", None])
@@ -206,7 +206,7 @@ class Traffic:
         await until(lambda: not any(len(self.acknowledged[each]) < count for each, count in wanted.items()))
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_broker_that_is_killed_again_and_again_costs_no_record_and_repeats_none() -> None:
     async with LocalCluster() as cluster, cluster.client(timeout=30.0) as client:
         await client.admin.create_topic("t", partitions=2)
@@ -229,7 +229,7 @@ async def test_a_broker_that_is_killed_again_and_again_costs_no_record_and_repea
             assert [(offset, traffic.got[partition][offset]) for offset, _ in acks] == acks
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_broker_that_is_paused_is_given_up_and_found_again() -> None:
     async with LocalCluster() as cluster, cluster.client(timeout=30.0) as client:
         await client.admin.create_topic("t", partitions=1)
@@ -246,7 +246,7 @@ async def test_a_broker_that_is_paused_is_given_up_and_found_again() -> None:
                 assert (await anext(consumer)).value == b"b"
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_consumer_of_brokers_that_are_gone_is_closed_without_a_word(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-pytestmark = [pytest.mark.interpreter, pytest.mark.real]
+pytestmark = [pytest.mark.pythons, pytest.mark.proofs]
 
 
 SCRIPT = Path(__file__).with_name("interrupted.py")

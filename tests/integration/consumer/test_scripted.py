@@ -31,7 +31,7 @@ from tests.support.awake import awake
 from tests.support.scripted_broker import ScriptedBroker
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 @pytest_asyncio.fixture

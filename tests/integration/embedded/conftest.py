@@ -9,7 +9,7 @@ import pytest
 
 from tests.support import leaks
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 @pytest.fixture(autouse=True)

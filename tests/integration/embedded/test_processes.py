@@ -39,7 +39,7 @@ def check_everything_is_there(directory: Path, acknowledged: dict[Place, int]) -
         assert values == sorted(values)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize("role", ["produce", "produce_many"])
 def test_a_producer_killed_in_the_middle_of_writing_loses_nothing_it_reported(
     directory: Path, role: str
@@ -92,7 +92,7 @@ def test_a_consumer_killed_half_way_resumes_without_loss_and_repeats_only_what_i
     assert received == set(written)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_consumer_killed_anywhere_is_not_sent_back_behind_a_commit_it_reported(
     directory: Path,
 ) -> None:
@@ -121,7 +121,7 @@ def test_a_consumer_killed_anywhere_is_not_sent_back_behind_a_commit_it_reported
     assert received == set(written)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_ctrl_c_ends_a_producer_cleanly_wherever_it_strikes(directory: Path) -> None:
     """It nearly always strikes inside a sync; the queue is closed by its `with`."""
     acknowledged: dict[Place, int] = {}

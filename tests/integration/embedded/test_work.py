@@ -11,7 +11,7 @@ from millpond import embedded
 from tests.integration.embedded.processes import Worker, report
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_one_process_produces_while_others_that_work_are_killed(directory: Path) -> None:
     """What was produced is handled; what was settled never comes again."""
     random, produced, said = Random(3), list[str](), list[str]()

@@ -18,7 +18,7 @@ from millpond.testing import LocalCluster
 from tests.support.awake import awake
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 AT_ONCE_SECONDS = 10.0

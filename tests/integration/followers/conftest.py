@@ -13,7 +13,7 @@ from millpond.testing import LocalCluster
 from tests.support.cluster import healed, revive
 from tests.support.racks import InRacks
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 BROKERS = 5

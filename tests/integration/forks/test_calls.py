@@ -17,7 +17,7 @@ from millpond.errors import ClusterUnavailable, OperationTimeout
 from millpond.v1 import metadata_pb2
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +68,7 @@ async def test_many_calls_share_a_connection_with_one_that_exceeds_the_brokers_w
     assert all(answer.brokers for answer in answers)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_hung_broker_is_noticed_and_a_restarted_one_is_found_again(cluster, monkeypatch):
     monkeypatch.setattr(session, "KEEPALIVE_SECONDS", 5.0)  # the shortest that brokers allow
     async with linked(cluster.bootstrap) as describe:

@@ -10,7 +10,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 PROGRAM = Path(__file__).with_name("program.py")
 
@@ -56,6 +56,6 @@ def test_children_deliver_at_an_ordinary_exit_and_leave_the_parent_alone(run):
     assert run("ordinary_exits") == (0, "")
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_child_does_not_keep_the_messages_of_its_dead_parent(run):
     assert run("orphan") == (-signal.SIGKILL, "1 2\n")

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.gateway import Gateway
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"

@@ -19,7 +19,7 @@ from millpond_gateway.http.errors import encode
 from millpond_gateway.http.openapi import describe
 from tests.support.gateway import Gateway
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 EXAMPLES = 15
 """For each route: most take a few milliseconds."""

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.gateway import Gateway
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 PROGRAMS = Path(__file__).with_name("programs")
 COMMANDS = {

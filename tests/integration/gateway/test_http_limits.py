@@ -20,7 +20,7 @@ from millpond_gateway.http.routes.producing import HEADERS_MAX
 from millpond_gateway.shared.budget import BUDGET_BYTES
 from tests.support.gateway import Answer, Gateway, running
 
-pytestmark = [pytest.mark.real, pytest.mark.alone]
+pytestmark = [pytest.mark.proofs, pytest.mark.alone]
 
 CHART_MIB = 512
 NESTED = b'{"a":' * 99 + b"1" + b"}" * 99

@@ -21,7 +21,7 @@ from tests.support.gateway import Gateway, next_event, open_stream, running
 from tests.support.mqtt_client import MqttClient, is_quiet
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 LOST = [b"lost %d" % number for number in range(4)]
 NEW = [b"new %d" % number for number in range(6)]

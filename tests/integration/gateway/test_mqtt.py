@@ -174,7 +174,7 @@ def test_the_later_connection_wins_however_soon_it_follows(gateways: tuple[str, 
             assert first.expect(Disconnect).reason is ReasonCode.SESSION_TAKEN_OVER
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_another_gateway_goes_on_where_a_lost_one_was(
     cluster: LocalCluster, gateways: tuple[str, str], name: str
 ):

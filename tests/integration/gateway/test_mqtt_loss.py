@@ -14,7 +14,7 @@ from millpond.testing import LocalCluster
 from tests.integration.gateway.mqtt_devices import Device, gateway, properties, told
 from tests.support.awake import awake
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 JOBS = 150

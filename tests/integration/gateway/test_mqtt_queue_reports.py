@@ -19,7 +19,7 @@ from tests.integration.gateway.mqtt_devices import Device, Gateway, gateway
 from tests.support.awake import awake
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 @pytest.fixture(scope="module")

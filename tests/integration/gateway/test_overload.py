@@ -16,7 +16,7 @@ from tests.support.gateway import Gateway, running
 from tests.support.mqtt_client import MqttClient
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_an_upload_that_a_quota_holds_back_beyond_the_timeout_is_written_once():
     with LocalCluster(config={"security.required": True}) as cluster, cluster.sync_client() as client:
         client.admin.create_topic("rows", partitions=3)

@@ -191,7 +191,7 @@ def test_callers_search_only_what_they_may_read(guarded):
         assert gateway.call("GET", f"/v1/{path}", **bert).status in (403, 404)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_the_shares_of_three_brokers_add_up_and_a_lost_one_needs_attention():
     with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap) as gateway:
         with_dead_letters(gateway, "t", ["no"] * 4, more=2)

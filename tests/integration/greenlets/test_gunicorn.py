@@ -18,7 +18,7 @@ from millpond.testing import LocalCluster
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 @pytest.fixture(scope="module")

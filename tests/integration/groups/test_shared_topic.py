@@ -40,7 +40,7 @@ async def watch_commits(client: Client, group: str) -> None:
         await asyncio.sleep(0.02)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_group_reads_everything_although_a_member_is_killed(
     client: Client, millpond_cluster: LocalCluster, millpond_topic: str
 ) -> None:

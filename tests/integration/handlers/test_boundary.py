@@ -24,7 +24,7 @@ LIMIT_SECONDS = 4.0
 """Good jobs end within it, also on a busy machine."""
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.search
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", SEEDS)

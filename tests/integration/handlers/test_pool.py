@@ -51,7 +51,7 @@ def test_a_crash_costs_its_job_one_attempt_and_the_others_of_its_process_none(pl
     assert place.dead().keys() == {crash}
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_job_that_crashes_after_its_time_limit_costs_the_other_of_its_process_nothing(
     place: Place, tmp_path: Path
 ) -> None:
@@ -203,7 +203,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize("killed", ["job", "worker"])
 def test_what_a_job_has_started_ends_with_its_process_and_with_the_worker(tmp_path: Path, killed) -> None:
     (tmp_path / "program.py").write_text(LEAVES_A_PROCESS)

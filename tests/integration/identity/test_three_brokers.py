@@ -19,7 +19,7 @@ from millpond.v1 import metadata_pb2
 from tests.support.awake import awake
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 REVOKED_SECONDS_MAX = 3.0

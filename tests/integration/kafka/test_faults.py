@@ -16,7 +16,7 @@ from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.raw_records import batch, begin_to_read, write
 from tests.support.gateway import running
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 RECORDS = 12_000

@@ -17,7 +17,7 @@ from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.transactors import OK, Transactor
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from tests.integration.kafka.processes import WITHIN_SECONDS, Client
 from tests.support.gateway import running
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 PARTITIONS = 6

@@ -49,7 +49,7 @@ def decoded(frame: bytes):
     return types_of(header.key, header.version).read(frame, header.end, ITEMS_MAX)[0]
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_every_request_is_read_as_it_was_written():
     chance = random.Random(1)
     for key, version, kind in request_classes():
@@ -66,7 +66,7 @@ def test_unknown_tagged_fields_are_skipped_in_the_header_the_request_and_its_par
     assert decoded(tagged).topics[0].name == "t"
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_damaged_requests_and_batches_are_refused_without_a_crash():
     command = (sys.executable, "-m", "tests.integration.kafka.fuzz", "1", "10000")
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
@@ -105,7 +105,7 @@ def packed(count: int, value: bytes, headers: int) -> bytes:
     return sealed(zstandard.compress(body, 1), count, ZSTD)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_the_largest_requests_of_several_clients_stay_within_the_memory_of_the_chart(kafka_cluster, topic):
     too_large = ErrorCode.message_too_large
     with_header, without = record(0, bytes(115), 1, b"\x04ab\x04cd"), record(0, bytes(115))
@@ -143,7 +143,7 @@ def test_the_largest_requests_of_several_clients_stay_within_the_memory_of_the_c
         assert peak_mib(gateway) < CHART_MIB
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_several_readers_of_the_largest_batches_stay_within_the_memory_of_the_chart(kafka_cluster, topic):
     headers = Headers.from_items((("ab", b"cd"),) * 1000)
     batches = [

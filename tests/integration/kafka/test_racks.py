@@ -81,7 +81,7 @@ def zones():
         yield Zones(stack)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_librdkafka_reads_in_its_rack_and_elsewhere_once_the_replica_there_is_dead(zones):
     own = {"group.id": "billing", "auto.offset.reset": "earliest", "client.rack": RACK}
     values = []
@@ -99,7 +99,7 @@ def test_librdkafka_reads_in_its_rack_and_elsewhere_once_the_replica_there_is_de
         assert sorted(values) == sorted(zones.committed)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_librdkafka_with_a_rack_resets_an_offset_that_is_out_of_range(zones):
     own = {"group.id": "billing", "auto.offset.reset": "earliest", "client.rack": RACK}
     zones.write()

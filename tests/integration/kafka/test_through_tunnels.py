@@ -12,7 +12,7 @@ from millpond.testing import LocalCluster
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 WAIT_SECONDS = 90
 

@@ -12,7 +12,7 @@ from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.transactors import OK, Transactor
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 COMMIT, ABORT = b"\0\0\0\1", b"\0\0\0\0"
 """The keys of markers."""

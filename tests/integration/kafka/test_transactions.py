@@ -13,7 +13,7 @@ from tests.integration.kafka.processes import Client
 from tests.support.gateway import running
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 CALL_SECONDS = 30

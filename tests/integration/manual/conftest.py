@@ -2,4 +2,4 @@
 
 import pytest
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs

@@ -27,7 +27,7 @@ def visit(bootstrap, payload):
         return device.connack.session_present, device.payloads(1)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_session_repeats_nothing_after_the_standby_has_had_a_new_leader(tmp_path):
     async with serving(tmp_path / "source") as first, millpond.connect(first.address) as source:
         await source.admin.create_topic("mqtt.messages", partitions=1)
@@ -42,7 +42,7 @@ async def test_a_session_repeats_nothing_after_the_standby_has_had_a_new_leader(
             assert await asyncio.to_thread(visit, second.address, b"after") == (True, [b"after"])
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_session_that_is_ahead_of_a_copy_skips_none_of_its_new_messages(pair, tmp_path):
     client = pair.source
     bootstrap = client.connection.bootstrap

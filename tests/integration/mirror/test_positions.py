@@ -17,7 +17,7 @@ from tests.integration.mirror.pair import Pair, send
 from tests.support.gateway import next_event, open_stream, running
 from tests.support.served_broker import serving
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 class Caller:

@@ -8,7 +8,7 @@ from tests.chaos.standby.gap import gap
 from tests.chaos.standby.refusals import refusals
 from tests.chaos.standby.shop import drain, vanish
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]  # each run notices by itself when nothing moves
+pytestmark = [pytest.mark.proofs, pytest.mark.timeout(900)]  # each run notices by itself when nothing moves
 
 
 def test_a_shop_whose_cluster_vanishes_goes_on_at_the_stated_moment():

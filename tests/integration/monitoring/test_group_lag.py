@@ -13,7 +13,7 @@ from millpond.testing import LocalCluster
 from tests.support.awake import awake
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 SEEN_SECONDS_MAX = 60.0

@@ -241,7 +241,7 @@ def test_a_follower_knows_how_far_readers_see(scraped: list[str]) -> None:
     assert all(0 < offset <= 10 for offset in at)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_broker_that_is_lost_and_what_is_refused_then_are_seen() -> None:
     with LocalCluster(brokers=3) as cluster, cluster.sync_client() as client:
         client.admin.create_topic("orders", partitions=3, min_insync=3)

@@ -14,7 +14,7 @@ from tests.support.nameserver import NameServer
 from tests.support.waiting import block_until
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_peer_that_stands_still_is_lost_within_seconds_and_found_when_it_goes_on(voter: MakeVoter) -> None:
     """Its kernel still takes what is sent, so that only the lack of an answer tells."""
     one = voter(1)

@@ -18,7 +18,7 @@ from tests.integration.peers.voters import link_all
 from tests.support.awake import awake
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 def test_a_link_whose_receiver_has_no_room_is_broken_at_that_message_and_made_again(voter: MakeVoter) -> None:

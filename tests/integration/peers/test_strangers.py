@@ -23,7 +23,7 @@ from tests.integration.peers.voters import Recorder, Voter, link_all, sockets
 from tests.support.awake import awake
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 def log_of(caplog: pytest.LogCaptureFixture, name: str) -> list[dict[str, object]]:

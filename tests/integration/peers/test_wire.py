@@ -12,7 +12,7 @@ from tests.integration.peers.voters import Voter
 from tests.support.proxy import Wire
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 class Stream:

@@ -15,7 +15,7 @@ from millpond.testing import LocalCluster
 from tests.support.awake import awake
 from tests.support.served_broker import OPTIONS, Served, serving
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 async def test_a_send_that_was_told_of_its_timeout_is_not_told_again(topic: str, served: Served) -> None:
@@ -28,7 +28,7 @@ async def test_a_send_that_was_told_of_its_timeout_is_not_told_again(topic: str,
         served.syncs.release()
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize("how", ["kill", "pause"])
 async def test_closing_ends_in_time_with_a_broker_that_is_gone(how: str) -> None:
     async with LocalCluster() as cluster:

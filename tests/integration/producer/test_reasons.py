@@ -121,7 +121,7 @@ async def test_nothing_is_written_to_a_leader_that_never_completes_a_connection(
             await broker.stop()
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_leader_that_does_not_answer_is_named() -> None:
     with LocalCluster() as cluster:
         async with cluster.client() as client, client.producer() as producer:

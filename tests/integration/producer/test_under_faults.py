@@ -26,7 +26,7 @@ from tests.integration.producer.reading import records_of
 from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 async def test_a_record_that_is_not_acknowledged_in_time_has_an_unknown_outcome(

@@ -17,7 +17,7 @@ from millpond.testing import LocalCluster
 from tests.support.awake import awake
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 WAIT_SECONDS = 60

@@ -297,7 +297,7 @@ async def test_a_serializer_writes_priorities_with_the_subject_of_their_topic(cl
     assert await client_of_three.admin.list_schemas(f"{name}.high-value") == []
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_what_was_answered_survives_the_loss_of_the_registry(three, admin, subject):
     await admin.set_schema_settings(subject, compatibility="NONE")
     found = [await admin.register_schema(subject, {"title": str(number)}) for number in range(20)]

@@ -31,7 +31,7 @@ from tests.support.mqtt_client import MqttClient
 from tests.support.provider import Provider
 from tests.support.waiting import block_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.proofs, pytest.mark.timeout(240)]
 
 LIFE_SECONDS = 10
 LATE_SECONDS = 1.5

@@ -24,7 +24,7 @@ from tests.upgrade import ordered_worker
 from tests.upgrade.cluster import UpgradedCluster
 from tests.upgrade.ordered_worker import GROUP, TOPIC
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 KEYS = 12
 BATCH_MESSAGES = 100

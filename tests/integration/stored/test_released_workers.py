@@ -18,7 +18,7 @@ from tests.support.history import RELEASED, SOURCES, extract_source
 from tests.support.waiting import WAIT_SECONDS, until
 from tests.upgrade.cluster import UpgradedCluster
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 RUN_ONCE = ("reserve", "ship", "look", "quote", "estimate", "offer", "debit", "restock", "apologise")
 LAST_WITH_GRACEFUL_CANCEL = "596048cbc"

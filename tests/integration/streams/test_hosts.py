@@ -53,7 +53,7 @@ async def ended(stream: PeerStream) -> float:
                 return awake()
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_the_streams_of_a_killed_process_end_at_once(broker: MakeBroker) -> None:
     one = await broker(1)
     with process(2) as (running, address):
@@ -71,7 +71,7 @@ async def test_the_streams_of_a_killed_process_end_at_once(broker: MakeBroker) -
         assert awake() - killed_at < 4.5
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_the_streams_that_a_killed_process_had_opened_end_at_once(broker: MakeBroker) -> None:
     one = await broker(1)
     with process(2, opens=one.address) as (running, _):
@@ -84,7 +84,7 @@ async def test_the_streams_that_a_killed_process_had_opened_end_at_once(broker: 
         assert await waiting - killed_at < 0.5
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_peer_that_stands_still_is_noticed_within_seconds(broker: MakeBroker) -> None:
     """Its kernel still takes what is sent, so that only the lack of an answer tells."""
     one = await broker(1)

@@ -28,7 +28,7 @@ from tests.integration.streams.conftest import MakeBroker
 from tests.support.awake import awake
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 CONTROL = f"/{SERVICE.full_name}/Control"

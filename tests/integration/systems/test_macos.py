@@ -55,7 +55,7 @@ def syncs_in(directory):
     return [line.split(" ", 2) for line in (directory / "syncs").read_text().splitlines()]
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_the_main_job_runs_and_every_sync_flushes_the_drive(on_macos, tmp_path):
     status, output = on_macos(HERE / "main_job.py")
     assert status == 0, output
@@ -73,7 +73,7 @@ def test_the_main_job_runs_and_every_sync_flushes_the_drive(on_macos, tmp_path):
     assert max(names.values()) == 1, "macOS takes names that differ only in case as one"
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_the_fixtures_and_a_cluster_with_tls_work(on_macos, tmp_path):
     (tmp_path / "test_mine.py").write_text("""
 import millpond.sync
@@ -121,7 +121,7 @@ def test_a_full_sync_that_fails_is_not_repeated_as_fsync(on_macos, tmp_path):
     assert {call for call, _, _ in syncs_in(tmp_path)} == {"F_FULLFSYNC"}
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize(("limit_mib", "expected"), [(64, 1), (4096, 0)])
 def test_a_process_that_takes_too_much_memory_ends(on_macos, limit_mib, expected):
     program = f"""

@@ -238,7 +238,7 @@ def test_a_job_that_waits_for_a_call_does_not_make_its_worker_lease_a_backlog_ag
     block_until(lambda: len(begun) == 4)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_job_that_workers_have_died_with_waits_for_no_others(millpond_cluster, name):
     """Its lane begins nothing else meanwhile (rule Q6), so none could come."""
     program = f"""

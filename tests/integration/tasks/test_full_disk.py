@@ -13,7 +13,7 @@ from millpond.tasks import App, current
 from tests.chaos.full_disk import small_disk
 from tests.integration.manual.quickstart import ROOT
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 @pytest.mark.timeout(300)

@@ -171,7 +171,7 @@ async def shop(client, name="shop", bound=2_000_000):
         await asyncio.to_thread(app.close)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_a_large_result_of_a_step_survives_a_fail_over_a_backup_and_a_standby(tmp_path):
     value, calls = text(1_500_000), []
 

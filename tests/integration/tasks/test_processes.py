@@ -18,7 +18,7 @@ from tests.integration.tasks.programs import program
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 def enqueue(app, task, **arguments):

@@ -215,7 +215,7 @@ def test_a_block_that_fails_raises_its_own_error_and_the_broker_is_gone() -> Non
         os.kill(pids[0], 0)
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 def test_a_broker_that_was_killed_from_outside_can_be_restarted() -> None:
     with LocalCluster() as cluster:
         for again in (True, False):
@@ -258,7 +258,7 @@ with LocalCluster(data_dir=sys.argv[1]) as cluster:
 """
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.parametrize("how", ["running", "paused"])
 def test_no_broker_outlives_a_test_process_that_was_killed(tmp_path: Path, how: str) -> None:
     script = [sys.executable, "-c", PARENT, str(tmp_path / "data"), how]

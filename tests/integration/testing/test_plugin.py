@@ -12,7 +12,7 @@ import pytest
 from millpond.testing.plugin import _NAME_CHARACTERS_MAX
 from millpond.wire.names import check_topic_name
 
-pytestmark = pytest.mark.interpreter
+pytestmark = pytest.mark.pythons
 
 
 pytest_plugins = ["pytester"]

@@ -21,7 +21,7 @@ from tests.support.awake import awake
 from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 READY_SECONDS_MAX = 60.0

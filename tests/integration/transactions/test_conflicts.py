@@ -156,7 +156,7 @@ async def test_a_transaction_keeps_a_field_that_its_model_lacks(client, names) -
         assert raw[b"k"] == b'{"row":3,"meal":"fish"}'
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 @pytest.mark.timeout(600)  # it notices by itself when nothing moves
 async def test_totals_stay_exact_while_four_processes_are_killed() -> None:
     ordered, found = await totals.prove(kills=4, seed=1)

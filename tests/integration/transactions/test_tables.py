@@ -137,7 +137,7 @@ async def test_catching_up_brings_what_others_have_written(millpond_cluster, cli
     assert len(errors) == 10
 
 
-@pytest.mark.real
+@pytest.mark.proofs
 async def test_calls_of_a_table_end_within_the_time_out_of_its_client() -> None:
     async with LocalCluster() as cluster, cluster.client() as client:
         await client.admin.create_topic("states", partitions=1, config={"cleanup_policy": "compact"})

@@ -14,7 +14,7 @@ from millpond.gateways import transaction_delegate
 from millpond.testing import LocalCluster
 from tests.integration.transactions.committed import read
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.proofs
 
 
 PARTITIONS = 500

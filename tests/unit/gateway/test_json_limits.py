@@ -21,7 +21,7 @@ def items_in(value: object) -> int:
     return max(len(parts), 1) + sum(map(items_in, parts))
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @given(VALUES)
 @settings(derandomize=True, database=None, deadline=None)
 def test_the_count_is_that_of_the_parsed_value(value: object):

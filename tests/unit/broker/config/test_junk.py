@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.config import _FIELDS, SECTIONS, load
 
-pytestmark = pytest.mark.simulated
+pytestmark = pytest.mark.simulations
 
 KEYS = [*_FIELDS, "broker.x", "x.y", "x", "", "."]
 

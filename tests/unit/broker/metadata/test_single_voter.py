@@ -448,7 +448,7 @@ async def life(files: SimFiles, answered: list[MetadataImage]) -> None:
             await log.close()
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 async def test_a_crash_at_any_step_of_a_life_loses_nothing_that_was_answered() -> None:
     """And what was not answered is there as a whole, in its place, or not at all."""
     whole = disk()

@@ -331,7 +331,7 @@ def junk(seed: int) -> Iterable[bytes]:
     yield from (chance.randbytes(chance.randrange(20_000)) for _ in range(20))
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("seed", range(3))
 async def test_invalid_http_input_gets_a_whole_answer_or_none_and_does_no_harm(
     seed: int, caplog: pytest.LogCaptureFixture

@@ -371,7 +371,7 @@ async def test_messages_that_no_batch_can_have_are_refused_alone():
 
 
 @pytest.mark.virtual_time(enabled=False)  # with so few DEAD_BYTES, the log is trimmed without a pause
-@pytest.mark.simulated
+@pytest.mark.simulations
 async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch):
     """Rule S2: messages for next year lie among many for this minute."""
     monkeypatch.setattr(scheduled_log, "DEAD_BYTES", 1 << 14)

@@ -156,7 +156,7 @@ def test_on_a_full_disk_a_first_version_is_refused(files: SimFiles) -> None:
     assert stored(files) == NEW
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("content", [OLD, {"name": "x" * 500}])
 def test_no_single_flipped_bit_changes_what_is_read(files: SimFiles, content: dict[str, Any]) -> None:
     """Two copies, each with its checksum."""

@@ -275,7 +275,7 @@ CHANGES_OF_REOPENING = [
 
 @pytest.mark.parametrize(("durable", "at"), CHANGES_OF_REOPENING)
 @pytest.mark.parametrize("error", [broken, full])
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_reopening_that_fails_leaves_the_log_out_of_service_and_can_be_tried_again(
     durable: int, at: int, error: Callable[[], OSError]
 ) -> None:

@@ -31,7 +31,7 @@ from tests.support.builders.storage import (
     tiny,
 )
 
-pytestmark = pytest.mark.simulated
+pytestmark = pytest.mark.simulations
 
 
 OPTIONS = tiny(segment_bytes=200)

@@ -95,7 +95,7 @@ def test_a_refused_append_of_several_writes_leaves_none_of_them(files: SimFiles)
         assert contents(log) == expected(0, 4)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("room_bytes", [0, 1, BATCH_BYTES, 2 * BATCH_BYTES - 1])
 def test_a_refused_record_is_not_there_after_a_crash_at_any_later_point(
     files: SimFiles, room_bytes: int
@@ -207,7 +207,7 @@ def changes_of_a_roll() -> list[str]:
 
 @pytest.mark.parametrize("at", range(len(changes_of_a_roll())))
 @pytest.mark.parametrize("lasting", [False, True])
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_roll_that_finds_no_room_leaves_the_log_usable(at: int, lasting: bool) -> None:
     """Rules 40 and 41: at each operation of the roll; appends go on in the old or the new."""
     files = disk(at)

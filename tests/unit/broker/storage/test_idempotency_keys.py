@@ -79,7 +79,7 @@ def add(table, keys):
     return table
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("seed", range(20))
 def test_the_latest_keys_survive_stops_and_truncations_and_no_cut_one_does(seed):
     random, files = Random(seed), disk(seed)

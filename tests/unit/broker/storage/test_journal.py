@@ -82,7 +82,7 @@ def test_a_round_takes_one_sync_and_its_records_survive_a_power_loss():
 
 @pytest.mark.parametrize("dies_first", [False, True])
 @pytest.mark.parametrize("preallocated_bytes", [600, 1 << 20], ids=["preallocated", "growing"])
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_nothing_durable_is_lost_wherever_the_power_fails(monkeypatch, dies_first, preallocated_bytes):
     """Also between segments and files of the journal, and in the start after the process has died."""
     monkeypatch.setattr(journal_module, "FILE_BYTES", 1000)

@@ -420,7 +420,7 @@ def test_times_below_the_log_start_are_not_found(files: SimFiles) -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("stop", ["running", "clean", "crash", "no index", "flipped index"])
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_look_ups_by_time_agree_with_a_scan_however_unordered_the_times(
     files: SimFiles, seed: int, stop: str
 ) -> None:

@@ -187,7 +187,7 @@ def crash_everywhere() -> None:
         assert len(log.read(0, EVERYTHING, EVERYTHING)) == end
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_crash_at_any_step_loses_nothing_confirmed_and_brings_nothing_back() -> None:
     crash_everywhere()
 

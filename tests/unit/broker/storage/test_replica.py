@@ -90,7 +90,7 @@ def test_a_follower_never_stores_the_durable_end_of_its_leader(leaders_ends, dur
     assert b"".join(parse_push(framed(leaders_ends)).framed(durable_end)) == framed([durable_end] * 2)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("bit", range(8 * (STORED_BYTES + VALUE_BYTES)))
 def test_a_flipped_bit_anywhere_in_a_push_is_found(bit: int) -> None:
     """Rule 15: followers verify each batch before they append it. The 4 bytes of the frame that tell the
@@ -350,7 +350,7 @@ def test_gaps_survive_a_restart(files: SimFiles, stop: str) -> None:
 
 
 @pytest.mark.parametrize("end", range(2, 93))
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_cut_in_a_gap_ends_the_log_where_the_batch_before_it_ends(files: SimFiles, end: int) -> None:
     """Rules 4 and 41: at most at the offset; and a start finds the same end."""
     kept = [offset for offset, _ in GAPS if offset < end]

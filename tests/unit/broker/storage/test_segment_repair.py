@@ -85,7 +85,7 @@ def restarted(files: SimFiles, log: Log) -> Log:
     return open_log(files, log.options)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("offset", [0, 3, 5, COUNT - 1])
 def test_any_byte_of_a_batch_is_repaired(offset: int, *, restarts: bool) -> None:
@@ -178,7 +178,7 @@ def test_a_value_that_looks_like_a_batch_is_not_taken_for_one() -> None:
         repaired(disks[0], logs[0], disks[1])
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("offset", [5, 9])
 def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_repaired_one(offset: int) -> None:
     source, _ = replica()
@@ -229,7 +229,7 @@ def write(random: Random, logs: Sequence[Log], number: int) -> None:
         sync(log)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.search
 def test_no_deleted_key_and_no_aborted_record_comes_back_from_a_replica_that_is_compacted_otherwise() -> None:
     options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))

@@ -109,7 +109,7 @@ def changes_of_a_trim() -> int:
     return done
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("operations", range(changes_of_a_trim()))
 def test_a_crash_at_any_step_of_a_trim_loses_nothing_above_and_leaves_no_hole(
     operations: int,
@@ -300,7 +300,7 @@ def test_nothing_past_the_high_watermark_is_dropped_or_sealed(
     log.abandon()
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("operations", range(60))
 def test_a_crash_at_any_step_of_retention_loses_nothing_that_is_young_enough(
     operations: int,

@@ -30,7 +30,7 @@ from tests.support.builders.storage import (
 )
 from tests.unit.broker.storage.tap import Countdown, TapFiles, broken, full
 
-pytestmark = pytest.mark.simulated
+pytestmark = pytest.mark.simulations
 
 
 OPTIONS = per_segment(3, VALUE_BYTES)

@@ -22,7 +22,7 @@ objects = st.dictionaries(texts, values, max_size=4)
 
 
 @given(st.lists(objects, min_size=1, max_size=3))
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_documents_are_read_back_as_they_were(written: list[dict[str, object]]) -> None:
     text = "".join(map(yaml_document, written))
     assert text.isascii()

@@ -18,7 +18,7 @@ from tests.support.awake import awake
 from tests.unit.sdk.embedded.taking import taken
 from tests.unit.sdk.embedded.watched import WatchedFiles, end_thread
 
-pytestmark = pytest.mark.simulated
+pytestmark = pytest.mark.simulations
 
 
 HOME = Path("/queue")

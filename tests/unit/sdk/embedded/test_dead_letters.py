@@ -295,7 +295,7 @@ def test_only_the_redriven_letters_of_a_batch_stay_even_without_keys_and_values(
                 assert sorted(each.offset for each in taken(worker, 2)) == [0, 3]
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_kill_at_any_step_of_deleting_behind_a_letter_loses_no_other(directory, days):
     with with_a_letter_that_stays(directory, days) as queue:
         fail(queue, b"old")

@@ -74,7 +74,7 @@ def test_a_full_disk_is_storage_full_with_nothing_written_and_passes_when_room_r
     assert found == {place: key for key, place in written}
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_call_that_does_not_fit_leaves_nothing_behind_even_after_a_crash() -> None:
     for spare in range(1, 3000, 77):
         files = SimFiles(Random(spare))
@@ -228,7 +228,7 @@ def test_a_producer_is_not_told_of_success_because_another_got_its_offset_after_
 
 
 @pytest.mark.parametrize("partitions", [1, 8])
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_after_a_failed_sync_the_next_produce_recovers_by_itself_and_survives_power_loss(
     partitions: int,
 ) -> None:

@@ -32,7 +32,7 @@ def filled(queue: embedded.Queue, records: int) -> list[RawRecord]:
     return list(queue.consume("reader", timeout=0))
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_commit_survives_power_loss_once_it_returned() -> None:
     for seed in range(30):
         files = SimFiles(Random(seed))
@@ -47,7 +47,7 @@ def test_a_commit_survives_power_loss_once_it_returned() -> None:
             )
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_the_offsets_log_stays_bounded_however_much_is_committed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -86,7 +86,7 @@ def test_the_offsets_log_stays_bounded_when_what_holds_is_larger_than_a_segment(
         assert offsets_bytes(queue) < 40 * 1000 * 10
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("flush", ["commit", "interval"])
 def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_commit(
     monkeypatch: pytest.MonkeyPatch, flush: Literal["commit", "interval"]

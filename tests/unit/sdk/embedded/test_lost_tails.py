@@ -152,7 +152,7 @@ def test_a_backup_with_lost_records_is_not_continued():
             queue.backup("/copy")
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_power_loss_at_any_operation_of_the_next_start_hides_no_new_message():
     lost = lose_handled_messages()
     files = lost.clone(Random(0))
@@ -170,7 +170,7 @@ def test_a_power_loss_at_any_operation_of_the_next_start_hides_no_new_message():
             assert queue.describe("workers").ready == 9, operations
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("seed", range(12))
 def test_in_a_life_of_power_losses_every_record_that_stays_is_handled_and_consumed(seed):
     """Each process produces, may work and consume, and loses power when only some of its logs are synced."""

@@ -246,7 +246,7 @@ def crashed(directory: Path) -> None:
     queue._store._taken.close()
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("number", [errno.EIO, errno.EMFILE, errno.ENOSPC])
 def test_an_open_that_fails_at_any_operation_lets_everything_go_and_can_be_repeated(
     directory: Path, number: int
@@ -266,7 +266,7 @@ def test_an_open_that_fails_at_any_operation_lets_everything_go_and_can_be_repea
         assert [record.value for record in queue.consume("group", timeout=0)] == [b"v"] + [b"w"] * n
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 def test_the_first_open_may_fail_at_any_operation_and_be_repeated(tmp_path: Path, number: int) -> None:
     for n in itertools.count(1):

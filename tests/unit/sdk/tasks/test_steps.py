@@ -112,7 +112,7 @@ def test_a_failure_that_was_compensated_is_raised_again_in_later_passes(app):
     assert job.info().steps[0].error == "Declined: declined with 51"
 
 
-@pytest.mark.parametrize("steps", [3, pytest.param(250, marks=pytest.mark.real)])
+@pytest.mark.parametrize("steps", [3, pytest.param(250, marks=pytest.mark.proofs)])
 def test_the_count_of_attempts_starts_again_after_each_new_step(app, steps):
     tries = []
 

@@ -47,7 +47,7 @@ def fits(pattern, words):
     return bool(words) and pattern[0] in ("*", words[0]) and fits(pattern[1:], words[1:])
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_all_short_patterns_match_as_their_definition_says():
     values = [words for length in range(1, 6) for words in product(("a", "b", ""), repeat=length)]
     keys = [".".join(words).encode() for words in values]

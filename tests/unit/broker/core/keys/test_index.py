@@ -47,7 +47,7 @@ def test_bytes_that_span_two_entries_are_not_taken_for_a_key():
 
 
 @pytest.mark.parametrize("seed", range(20))
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_an_index_has_the_latest_committed_record_however_late_it_reads_the_log(seed):
     random, log, following = Random(seed), Log(), KeyIndex(0)
     keys, records, outcomes, epochs = (b"a", b"b", b"c"), [], {None: True}, {1: 0, 2: 0}

@@ -211,7 +211,7 @@ def test_messages_are_offered_after_cancellations_have_passed_what_may_be_leased
     assert queue.table.records.available(queue.now) == 1
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.search
 @pytest.mark.parametrize("seed", seeds(20, in_search=300))
 def test_all_is_done_once_and_in_order_whatever_changes(seed):

@@ -30,7 +30,7 @@ def store_further(table):
         table.stored(0, 0)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_each_call_counts_the_letter_exactly_if_it_changes_it():
     for steps in product([*EFFECTS, "store", "load"], repeat=5):
         table, state = loaded(Progress()), State.DEAD

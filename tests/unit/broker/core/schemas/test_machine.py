@@ -165,7 +165,7 @@ def test_ids_end(registry):
         registry.register("b", TWO)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_thousand_versions(registry):
     registry.ask(Configure("a", "NONE", None, force=False))
     for number in range(1000):

@@ -41,7 +41,7 @@ def test_only_what_is_aborted_is_hidden_and_counted_so() -> None:
     assert transactions.count_hidden(4, 8) == 4
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_counts_of_very_many_markers_stay_right_for_those_who_are_near() -> None:
     written = Log()
     for epoch in range(3 * log.MARKERS_MAX):
@@ -99,7 +99,7 @@ def test_retention_spares_what_a_transaction_has_held_up_until_it_could_be_read(
     assert written.transactions.kept_from(5, 1000 + 2 * log.READING_MS) == 5
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_a_record_among_forgotten_markers_is_never_taken_for_one() -> None:
     written = Log()
     for epoch in range(2 * log.MARKERS_MAX):

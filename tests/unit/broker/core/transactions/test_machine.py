@@ -120,7 +120,7 @@ def test_an_abort_of_what_is_unknown_is_stored_first(host: Host) -> None:
     assert len(host.records) == stored + 1
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_epochs_that_are_used_up_are_followed_by_another_producer_id(host: Host) -> None:
     transaction = host.take()
     for _ in range(EPOCH_MAX):

@@ -150,7 +150,7 @@ def test_the_fields_that_are_altered_below_are_all_there_are() -> None:
     assert len(HANDSHAKE_FIELDS) == 8 + 5 + 2 + 3
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize(("number", "path"), HANDSHAKE_FIELDS, ids=str)
 @given(data=st.data())
 def test_an_altered_field_gets_a_handshake_refused_unless_it_is_never_read(

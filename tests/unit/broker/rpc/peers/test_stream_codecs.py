@@ -218,7 +218,7 @@ def test_every_refusal_of_the_error_table_can_be_told_and_raised_again() -> None
         assert isinstance(decoded, control.Replied)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @given(head=st.binary(max_size=300), body=st.binary(max_size=10))
 def test_junk_is_refused_or_is_a_message(head: bytes, body: bytes) -> None:
     for decode in (replication_codec.decode, control_codec.decode, observer_codec.decode):
@@ -226,7 +226,7 @@ def test_junk_is_refused_or_is_a_message(head: bytes, body: bytes) -> None:
             decode(head, body)
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @given(message=replications | controls | subscriptions, data=st.data())
 def test_a_message_with_some_bytes_changed_is_refused_or_is_a_message(
     message: Any, data: st.DataObject

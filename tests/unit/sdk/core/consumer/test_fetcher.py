@@ -506,7 +506,7 @@ def test_a_partition_that_is_removed_hands_out_nothing_more() -> None:
     assert made.pop(0.0) is None
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("seed", range(40))
 def test_the_fetcher_delivers_every_record_once_through_all_faults(seed: int) -> None:
     """Leaders that move, streams that break, replies cut short, corrupted or late; buffers of all sizes."""

@@ -88,7 +88,7 @@ def test_a_job_does_not_wait_for_the_sake_of_order(world):
     assert world.logs[1].values == [b"later", b"job"]
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("keeps_order", [True, False])
 def test_under_all_faults_each_record_is_once_where_its_acknowledgement_says(keeps_order, monkeypatch):
     monkeypatch.setattr(accumulator, "ORDER_SECONDS", 1e9 if keeps_order else 0.0)

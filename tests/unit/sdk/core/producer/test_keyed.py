@@ -24,7 +24,7 @@ def send(world: World, key: str, values: list[bytes], partition: int = 0) -> Pen
     return batch
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 @pytest.mark.parametrize("seed", range(30))
 def test_repeated_calls_write_once_between_other_records_and_under_faults(seed: int) -> None:
     """Also calls at the same time, and after the leader has changed."""

@@ -14,7 +14,7 @@ from millpond._core.producer import backpressure, sender
 from millpond.wire.errors import NotEnoughReplicas
 from tests.unit.sdk.core.producer.produce_world import World
 
-pytestmark = pytest.mark.simulated
+pytestmark = pytest.mark.simulations
 
 
 def run(seed: int, faults: float, steps: int = 400) -> World:

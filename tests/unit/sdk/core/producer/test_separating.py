@@ -52,7 +52,7 @@ def test_any_number_of_refused_records_fails_alone_if_the_broker_names_some_at_a
     assert failed_of(world) == [poison]
 
 
-@pytest.mark.simulated
+@pytest.mark.simulations
 def test_refused_records_fail_alone_whatever_else_goes_wrong() -> None:
     for seed in range(60):
         world = World(seed, faults=0.1)
