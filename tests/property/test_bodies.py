@@ -8,12 +8,12 @@ from millpond.tasks._rules import children
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps import children as matching
-from millpond.tasks._steps import coroutines, failures, paths
+from millpond.tasks._steps import coroutines, failures, new_sends, paths, sends
 from millpond.tasks._steps.call import StepCall
 from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._values import storing
 from tests.sim.bodies.judge import NEVER_STOPS, report_of
-from tests.sim.bodies.outside import ONE_NAME
+from tests.sim.bodies.outside import ONE_NAME, SAME, SENT_ONCE
 from tests.sim.tasks.mutants import Mutant
 
 BUGS = {
@@ -74,12 +74,27 @@ DEPLOY_BUGS = {
         ONE_NAME, paths.Path.note_outcome, " and not self.is_added(outcome.name)", ""
     ),
 }
+SEND_BUGS = {
+    "a send precedes its note": Mutant(
+        SENT_ONCE, new_sends.prepare_send, "await call.branch.ask(stepper.rules.flush)", "pass"
+    ),
+    "a repeat is sent as a plain job": Mutant(
+        SENT_ONCE, sends.Sends.once_for, "once.is_repeatable = note.is_repeatable", "pass"
+    ),
+    "a replay misses a step's changes": Mutant(SAME, StepCall._repeat, "known.changes == NULL", "True"),
+}
 
 
 @pytest.mark.parametrize("is_calm", [True, False])
 @pytest.mark.parametrize("first", [0, 30])
 def test_a_body_sees_what_it_would_see_in_one_run(first, is_calm):
     reports = (report_of(seed, is_calm=is_calm) for seed in range(first, first + 30))
+    assert [report[:2] for report in reports if report.broken] == []
+
+
+@pytest.mark.parametrize("is_calm", [True, False])
+def test_a_body_sends_once_and_sees_the_changes_of_its_steps(is_calm):
+    reports = (report_of(seed, is_calm=is_calm, has_sends=True) for seed in range(15))
     assert [report[:2] for report in reports if report.broken] == []
 
 
@@ -106,7 +121,7 @@ def test_a_rare_wild_body_sees_the_same_in_every_pass(seed):
     assert not report_of(seed, is_calm=False).broken
 
 
-def test_a_new_call_lends_no_permit_once_the_stored_call_is_reached():
+def test_a_new_call_at_a_semaphore_goes_on_once_the_stored_call_is_reached():
     assert not report_of(7400171).broken
 
 
@@ -143,3 +158,14 @@ def test_a_planted_bug_in_deploys_breaks_its_promise(name, begin_search):
     with mutant.planted():
         begin_search()
         assert any(report_of(seed, is_calm=False).anomaly == mutant.invariant for seed in range(600))
+
+
+@pytest.mark.planted
+@pytest.mark.parametrize("name", SEND_BUGS)
+def test_a_planted_bug_in_sends_or_changes_breaks_its_promise(name, begin_search):
+    mutant = SEND_BUGS[name]
+    with mutant.planted():
+        begin_search()
+        assert any(
+            report_of(seed, is_calm=False, has_sends=True).anomaly == mutant.invariant for seed in range(100)
+        )

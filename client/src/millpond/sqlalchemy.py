@@ -206,6 +206,8 @@ class InOutbox:
         self._app.session.expect(self._outboxes)
         rows = [{"app": job.app_name, "job_id": job.id, "job": bytes(job)} for job in jobs.prepared]
         given.execute(self._table_in(given.engine).insert(), rows)
+        if jobs.is_noted:
+            sa.event.listen(given, "commit", lambda _: jobs.note_committing(), once=True)
 
     def _bind_of(self, session: Session) -> sa.Engine | sa.Connection:
         """Return the engine or connection through which the session is to store the job. Raises

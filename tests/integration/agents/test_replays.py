@@ -254,19 +254,23 @@ def test_a_job_stops_at_a_run_that_is_added_before_a_stored_one(millpond_tasks, 
     assert runs["echo"] == 1
 
 
-@pytest.mark.parametrize("changed", ["ctx.deps", "items"])
-def test_a_tool_that_changes_an_argument_fails_the_job(millpond_tasks, changed):
+def test_a_replay_restores_what_a_tool_has_changed_in_its_deps(millpond_tasks):
     agent = agent_of(scripted(Counter(), ("add", '{"items": []}')))
+    calls = []
 
     @agent.tool
     def add(ctx: RunContext, items: list[int]) -> None:
-        (items if changed == "items" else ctx.deps).append(1)
+        calls.append(1)
+        items.append(1)
+        ctx.deps.append(7)
 
-    async def ask() -> None:
-        await agent.run("go", deps=[])
+    async def ask() -> list[int]:
+        cart = []
+        await agent.run("go", deps=cart)
+        await current().asleep("nap", 60)
+        return cart
 
-    with pytest.raises(JobFailed, match=f"the tool add has changed its argument '{changed}'"):
-        enqueue(ask).result()
+    assert (enqueue(ask).result(), calls) == ([7], [1])
 
 
 @pytest.mark.parametrize(("change", "padding"), [("rename", 0), ("rename", 200), ("no approval", 0)])

@@ -37,4 +37,4 @@ def test_an_enqueue_raises_if_django_does_not_tell_the_transactions_of_test_case
 def test_the_check_of_a_step_raises_if_sqlalchemy_does_not_tell_the_blocks_of_a_session(monkeypatch):
     monkeypatch.delattr(Session, "_trans_context_manager")
     with Session() as session, pytest.raises(InvalidConfig, match="install an earlier SQLAlchemy"):
-        _databases.open_transaction({"session": session})
+        _databases.open_transaction(lambda: [session])

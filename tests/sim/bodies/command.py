@@ -23,12 +23,17 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hidden", action="store_true", help="hide the private names of asyncio from the SDK"
     )
+    parser.add_argument("--sends", action="store_true", help="bodies enqueue jobs, and steps change objects")
     parser.add_argument("--commit", help="test the SDK of this release, with the calls that it has")
 
 
 def main(options: argparse.Namespace) -> int:
     is_release = options.commit is not None
-    kinds = {"is_calm": not options.wild, "has_new_calls": options.commit != LEGACY}
+    kinds = {
+        "is_calm": not options.wild,
+        "has_new_calls": options.commit != LEGACY,
+        "has_sends": options.sends,
+    }
     if options.seed is not None:
         pprint.pp(body_of(options.seed, **kinds), width=150)
     with tempfile.TemporaryDirectory() as directory:

@@ -99,6 +99,10 @@ class Body(NamedTuple):
     """How many branches of each `gather` a semaphore lets run at a time, if there is one."""
     shares_functions: bool = True
     """Whether the functions of all steps have the same name."""
+    sends: dict[str, str] | None = None
+    """The nodes before which the body enqueues a job without an ID, each with the method that does.
+    A body with sends also sees what its steps change in the objects that they capture.
+    """
 
 
 class _Generator:
@@ -232,7 +236,7 @@ class _Generator:
         return self.some(one)
 
 
-def body_of(seed, *, is_calm=True, has_new_calls=True):
+def body_of(seed, *, is_calm=True, has_new_calls=True, has_sends=False):
     """`has_new_calls`: also use the calls that the legacy SDK lacks."""
     random = Random(seed)
     extras = Random(f"extras {seed}")  # of their own, so that a further one leaves each seed its nodes
@@ -250,6 +254,8 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
     cancelled_at = generator.seconds(8.0) if generator.is_cancelled else None
     emits = has_new_calls and random.random() < 0.5
     body = Body(nodes, is_async, is_calm, cancelled_at, emits)
+    if has_sends:
+        body = _with_sends(body, Random(f"sends {seed}"))
     return _with_extras(body, extras) if has_new_calls else body
 
 
@@ -269,6 +275,19 @@ def _with_extras(body, random):
         deploy = random_deploy(body, random) if random.random() < 0.75 and not leaves_timeouts else None
         body = body._replace(permits=random.choice([0, 0, 1, 2]), shares_functions=random.random() < 0.3)
     return body._replace(in_helpers=in_helpers, stalls=stalls, deploy=deploy)
+
+
+def _with_sends(body, random):
+    """The manual says not to race a step against work outside steps, which `aenqueue` is."""
+    rivals = (node for node in nodes_in(body.nodes) if node.kind in (*DROPPING, "group", "in_order"))
+    in_races = {it.name for node in rivals for part in node.parts for it in nodes_in(part)}
+    share = random.choice([0.2, 0.5])
+    sends = {}
+    for node in nodes_in(body.nodes):
+        may_await = body.is_async and node.name not in in_races
+        if random.random() < share:
+            sends[node.name] = random.choice(["enqueue", "enqueue_many", *["aenqueue"] * 2 * may_await])
+    return body._replace(sends=sends)
 
 
 def _own_nodes(nodes):

@@ -70,6 +70,7 @@ class Interpreter:
         for node in nodes:
             self.emit(f"before {node.name}")
             await self._changes_before(node, view)
+            await self._send_before(node, view)
             self.outside.may_stall()
             await getattr(self, node.kind)(node, view)
             self.emit(f"after {node.name}")
@@ -94,6 +95,12 @@ class Interpreter:
             await self.call(Node(kind, name), view, ("sleep", "asleep"), 2.0)
         elif kind == "child":
             await self.call(Node(kind, name), view, ("call", "acall"), self.outside.child(1))
+
+    async def _send_before(self, node, view):
+        """Only a branch that has seen an outcome sends, since a crash before the first step repeats a send."""
+        method = (self.body.sends or {}).get(node.name)
+        if method is not None and view:
+            await self.outside.send(node.name, method)
 
     def _name_of(self, node):
         return node.name + RENAMED * (self.deploy is not None and node.name in self.deploy.renamed)
@@ -123,7 +130,10 @@ class Interpreter:
     # --- steps and waits --------------------------------------------------------------------------------
 
     async def step(self, node, view, options=None, outcome=None):
+        changed = []
+
         def returned():
+            changed[:] = [node.name]
             kind, index = node.choice
             if kind == "error":
                 error = ERRORS[index]()
@@ -138,7 +148,9 @@ class Interpreter:
             function.__qualname__ = self._name_of(node)
         elif not self.body.shares_functions:
             function.__qualname__ = node.name
-        self.see(view, node.name, await self.call(node, view, ("step", "astep"), function, options=options))
+        result = await self.call(node, view, ("step", "astep"), function, options=options)
+        sees_changes = self.body.sends is not None and self.is_async  # those in threads are not stored
+        self.see(view, node.name, (result, changed) if sees_changes else result)
         self.outside.emitted.note_return(node.name)
 
     async def retried(self, node, view):

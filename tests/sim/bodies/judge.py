@@ -13,7 +13,7 @@ from tests.sim.bodies.emitted import Emitted
 from tests.sim.bodies.generate import body_of, failure_handlers, may_drop_cancellation, nodes_in
 from tests.sim.bodies.hidden import private_names_hidden
 from tests.sim.bodies.interpret import Interpreter, seen_of
-from tests.sim.bodies.outside import Outside, VirtualLoop
+from tests.sim.bodies.outside import SENT_ONCE, Outside, VirtualLoop
 from tests.sim.bodies.plain import PlainJob
 from tests.sim.bodies.world import World
 from tests.sim.runner import Report
@@ -86,6 +86,11 @@ def _judge(body, seed, faults, expected, counts):
         return outside.breaches[0]
     if not info.is_final:
         return ENDS, info.why
+    counts["sends"] += len(outside.sent)
+    if wrong := {
+        it: outside.delivered[it] for it in (*outside.sent, *outside.delivered) if outside.delivered[it] != 1
+    }:
+        return SENT_ONCE, wrong
     if body.cancelled_at is not None:
         counts[f"{info.state} after a cancellation"] += 1
     if info.state == "cancelled" and outside.open_sagas and (outside.effects or world.has_had_child):
@@ -118,8 +123,9 @@ def _judge_output(world, info, expected, counts):
     )
 
 
-def report_of(seed, *, is_calm=True, has_new_calls=True, hides_private=False):
-    body, counts, expected = body_of(seed, is_calm=is_calm, has_new_calls=has_new_calls), Counter(), None
+def report_of(seed, *, is_calm=True, has_new_calls=True, has_sends=False, hides_private=False):
+    body = body_of(seed, is_calm=is_calm, has_new_calls=has_new_calls, has_sends=has_sends)
+    counts, expected = Counter(), None
     counts["coroutines" if body.is_async else "plain functions"] += 1
     if is_calm:
         result, outside = _as_plain_python(body, seed)

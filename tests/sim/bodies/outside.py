@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import contextmanager
 from contextvars import ContextVar
 from heapq import heappop, heappush
@@ -12,6 +13,7 @@ TIE_SECONDS = 0.06
 """Rivals that end within this time may win in either order."""
 
 _ends = ContextVar("ends", default=None)
+is_sending = ContextVar("is sending", default=False)
 
 
 class _Selector:
@@ -86,6 +88,7 @@ SAME = "a body sees the same in every pass, once a function has run because of i
 ONCE = "a function does not run again once the body has gone on from its outcome"
 ONE_NAME = "no stored step's effect happens under two names"
 NO_FURTHER = "once a call has raised JobCancelled, further calls only undo steps"
+SENT_ONCE = "a body's send makes one job, which every pass gets"
 
 
 class Dead(BaseException):
@@ -110,6 +113,12 @@ class Outside:
         """Whether the calling pass has not crashed."""
         self.answers = []
         self.child = None
+        self.letter = None
+        """The task that the body enqueues. Plain Python has none."""
+        self.sent = {}
+        """The job that each send has returned."""
+        self.delivered = Counter()
+        self._send_tries = Counter()
         self.removed = {}
         """The calls that the job's first release makes, and its deploy removes."""
         self.is_stored_under_other_name = lambda _name: False
@@ -158,6 +167,22 @@ class Outside:
     def note_seen(self, name, seen):
         if self.is_alive() and self._relied_on.get(name, seen) != seen:
             self.breaches.append((SAME, name, self._relied_on[name], seen))
+
+    async def send(self, name, method):
+        if not self.is_alive():
+            raise Dead
+        self._send_tries[name] += 1
+        job_id = None
+        if self.letter is not None:
+            self.has_fresh_outcome |= self._send_tries[name] == 1  # so that a crash follows the next write
+            sent = getattr(self.letter, method)([(name,)] if method == "enqueue_many" else name)
+            is_sending.set(True)
+            try:
+                job_id = (await sent if method == "aenqueue" else sent).id
+            finally:
+                is_sending.set(False)
+        if self.sent.setdefault(name, job_id) != job_id:
+            self.breaches.append((SENT_ONCE, name, self.sent[name], job_id))
 
     def _begin(self, node, view, emit):
         """Returns for how long the function has yet to run. A negative length begins anew at each start."""

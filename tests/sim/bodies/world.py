@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import nullcontext, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from unittest.mock import patch
 
 from millpond.errors import InvalidRequest
@@ -18,7 +18,7 @@ from millpond.testing import tasks as in_memory
 from tests.sim.bodies.deploys import RENAMED
 from tests.sim.bodies.generate import forward_steps, nodes_in
 from tests.sim.bodies.interpret import Interpreter, at_once, is_cancellation, seen_of
-from tests.sim.bodies.outside import ONE_NAME, Dead
+from tests.sim.bodies.outside import ONE_NAME, Dead, is_sending
 from tests.sim.bodies.plain import result_of_child
 
 EPOCH_MS = 1_800_000_000_000
@@ -30,6 +30,15 @@ attempts = sys.modules[in_memory.Attempts.__module__]  # each release has it in 
 AttemptOutcome = getattr(attempts, "AttemptOutcome", None) or attempts.Ending  # its legacy name
 
 _pass = ContextVar("the pass", default=None)
+
+
+async def _latency(seconds):
+    """A real call waits for another thread, so it sets no timer that would count as the body's."""
+    if not is_sending.get():
+        return await asyncio.sleep(seconds)
+    over = asyncio.Event()
+    asyncio.get_running_loop().call_later(seconds, over.set, context=Context())
+    return await over.wait()
 
 
 class _Clock:
@@ -81,6 +90,10 @@ class World:
                 current().sleep("work", seconds)
             return result_of_child(number)
 
+        @self.app.task(name="letter", retries=0)
+        def letter(name: str) -> None:
+            self.outside.delivered[name] += 1
+
         async def coroutine() -> list:
             try:
                 view = await Interpreter(current(), self.outside, is_async=self.body.is_async).run(
@@ -96,6 +109,7 @@ class World:
             return at_once(coroutine())
 
         self.outside.child = child.later
+        self.outside.letter = letter
         options = {"name": "body", "retries": [0] * 3, "time_limit": None}
         if self.body.cancelled_at is not None:  # earlier releases need the option
             options["graceful_cancel"] = "explicit"
@@ -185,11 +199,11 @@ class World:
             return result
 
         async def crashing_acall(work, **options):
-            await asyncio.sleep(self.random.choice([0, 0.0001, 0.001]))
+            await _latency(self.random.choice([0, 0.0001, 0.001]))
             before = self._before_call()
             result = await in_memory._awaited(work(session.jobs))
             if not self.body.is_calm:
-                await asyncio.sleep(self.random.choice([0, 0.001, 0.3]))
+                await _latency(self.random.choice([0, 0.001, 0.3]))
             self._after_call(*before)
             return result
 

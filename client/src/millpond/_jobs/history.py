@@ -28,7 +28,9 @@ STEPS_MAX: Final = 10_000
 RUN_MARKER: Final = re.compile(r": prompt (\w{16})-(\w{8})-(\w{8})$")
 """Ends the name of the step that identifies an agent's run. It does not count towards `STEPS_MAX`."""
 SENT: Final = "millpond: sent after "
-"""With the turn of an outcome: names the `calls` entries that note what the body has sent right after it."""
+"""With the turn of an outcome: names the `calls` entries that note the body's next sends with an ID."""
+SENDS: Final = "millpond: sends after "
+"""The same for its sends without an ID."""
 HISTORY_BYTES_MAX: Final = 64 << 20
 FAILED_TRIES_MAX: Final = 10
 """A history remembers this many of a step's failed tries for people to see, the latest ones."""
@@ -158,6 +160,8 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     """For a call of the body's own branch: a checksum of its function or its children's task, or else 1. It
     is 0 for other branches, and in histories from before feature level 27.
     """
+    changes: Raw = NULL
+    """For a function: what it has changed in the objects that it was given."""
 
     @property
     def is_outcome(self) -> bool:
@@ -319,6 +323,7 @@ class JobHistory:
         for name in self.names_from(entry.name):
             if name in self.steps and (turn := self.steps[name].turn):
                 self.calls.pop(f"{SENT}{turn}", None)
+                self.calls.pop(f"{SENDS}{turn}", None)
             for facts in (self.steps, self.waits, self.signals, self.children, self.calls, self.failed_tries):
                 facts.pop(name, None)
         self.expiries = {name: entries for name, entries in self.expiries.items() if name in self.steps}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from functools import cache
@@ -91,13 +91,13 @@ def _check_asgiref(asgiref: Any) -> None:
             raise _unsupported("asgiref", "AsyncToSync.executors.current")
 
 
-def open_transaction(arguments: Mapping[Any, object]) -> str | None:
+def open_transaction(arguments: Callable[[], list[object]]) -> str | None:
     """Name a transaction around a step: one of Django, or the `begin()` block of SQLAlchemy's session or
     connection among the step's arguments. Raises InvalidConfig.
     """
     if aliases := django_transactions():
         return f"the database {aliases[0]!r}"
-    for value in arguments.values() if "sqlalchemy" in sys.modules else ():
+    for value in arguments() if "sqlalchemy" in sys.modules else ():
         if any(kind.__module__.startswith("sqlalchemy.") for kind in type(value).__mro__):
             inner = getattr(value, "sync_session", getattr(value, "sync_connection", value))
             if not _is_session_or_connection(inner):

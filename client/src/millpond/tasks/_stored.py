@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from millpond.tasks._raised import running_job
+from millpond.tasks._body_sends import abegin, begin, named, running_body
 from millpond.tasks._rules.batches import Planned, check_same_work, enqueue_batch, read_record, relay_part
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.originals import note_of
-from millpond.tasks._steps.sends import Once
+from millpond.tasks._steps.sends import Note, Once
 from millpond.tasks._unowned_format.guards import enqueue_members
 from millpond.tasks.deferral import Deferral, Deferred
-from millpond.tasks.job import UNNOTED, Job, job_of, note_send, once
+from millpond.tasks.job import Job, job_of
 from millpond.tasks.task import Prepared, Task
 
 if TYPE_CHECKING:
@@ -31,20 +31,20 @@ def tasks_of(prepared: Sequence[Prepared]) -> set[Task[Any, Any]]:
 class Sending:
     """One call of `App.send_many`. Like `enqueue`, it follows a transaction, and a replay sends nothing."""
 
-    def __init__(self, app: App, prepared: Sequence[Prepared], deferral: Deferral | None) -> None:
+    def __init__(
+        self, app: App, prepared: Sequence[Prepared], sends: list[Once], deferral: Deferral | None
+    ) -> None:
         self._app = app
         self._prepared = prepared
         self._handles: dict[int, Job[Any]] = {}
         self._direct: dict[int, Once] = {}
         self.deferred: list[Deferred] = []
         """The caller adds these to the deferral."""
-        for at, job in enumerate(prepared):
-            send = _once(job)
+        for at, (job, send) in enumerate(zip(prepared, sends, strict=True)):
             if send.earlier is not None:
                 self._handles[at] = job_of(app, job.call, send.earlier, is_sent=False)
             elif deferral is not None and "task" in vars(job):
-                self.deferred.append(deferred := Deferred(app, [job], is_coming=True))
-                deferred.noted = send
+                self.deferred.append(deferred := Deferred(app, [job], send, is_coming=True))
                 self._handles[at] = deferred.jobs[0]
             else:
                 self._direct[at] = send
@@ -62,13 +62,19 @@ class Sending:
         return [self._handles[at] for at in range(len(self._prepared))]
 
 
-def _once(job: Prepared) -> Once:
-    """Tell the running job, if any, of this send. Raises Suspended."""
-    running = running_job.get()
-    if running is None or job.id not in running._sent().prepared:  # noqa: SLF001 - not for users
-        return once(job.id)
-    note_send(f"enqueues {job.call.task}")
-    return UNNOTED
+def begin_sends(prepared: Sequence[Prepared]) -> list[Once]:
+    """Tell the running job, if any, of these sends. Raises Suspended."""
+    return [begin(note) if (note := _note_of(job)) else named(job.id) for job in prepared]
+
+
+async def abegin_sends(prepared: Sequence[Prepared]) -> list[Once]:
+    return [await abegin(note) if (note := _note_of(job)) else named(job.id) for job in prepared]
+
+
+def _note_of(job: Prepared) -> Note | None:
+    """Return the note of a job that the calling body has prepared."""
+    running = running_body()
+    return None if running is None else running._sent().prepared.get(job.id)  # noqa: SLF001 - not for users
 
 
 async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: bool) -> list[Enqueued]:

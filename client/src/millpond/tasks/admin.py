@@ -18,6 +18,16 @@ from msgspec import Raw, json
 from millpond._core.admin.scans import Cursor, Scan
 from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._jobs.status import FINAL, JobInfo, State
+from millpond.tasks._body_sends import (
+    abegin,
+    abegin_message,
+    as_noted,
+    is_replay,
+    named,
+    note_of_jobs,
+    signal_once,
+    yes_or_no,
+)
 from millpond.tasks._demand import AppDemand, demand_of_app
 from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue, described_queue
@@ -39,7 +49,6 @@ from millpond.tasks._rules.schemas import check_types
 from millpond.tasks._rules.waiting import wait
 from millpond.tasks._values.storing import sent_to_job
 from millpond.tasks.backends.names import LANE, app_in, check_app_name, prefix_of
-from millpond.tasks.job import UNNOTED, is_replay, message_once, note_send, once, signal_once
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each, retry_in_order
 from millpond.tasks.session import AppSession, Work
@@ -356,8 +365,10 @@ class JobCalls:
         """
         encoded, shape = sent_to_job(value)
         send = partial(Jobs.send_message, job=id, channel=channel, value=encoded, shape=shape)
-        send = partial(send, request=self._jobs.port.new_id(), idempotency_key=idempotency_key)
-        return await message_once(send, id, channel, idempotency_key)(self._jobs)
+        noted = await abegin_message(id, channel, encoded, idempotency_key)
+        key = noted.id if noted.is_repeatable else idempotency_key
+        send = partial(send, request=self._jobs.port.new_id(), idempotency_key=key)
+        return await yes_or_no(noted, send)(self._jobs)
 
     async def _resend(self, source: str, job: str, channel: str | None) -> tuple[str, bool]:
         """Send the message of a leftover to a job. Returns its channel, and whether that job lacked it."""
@@ -518,11 +529,15 @@ class JobCalls:
         """
         options = Options(delay, at, ttl, priority, queue, id, debounce, keep_existing)
         call = await self._call(task, arguments, options)
-        if id is None:
-            note_send(f"enqueues {task}")
-        keeps = keep_existing or is_replay()
-        work = partial(Jobs.enqueue, call=call, is_named=id is not None, keeps_existing=keeps)
-        return await (UNNOTED if id is None else once(id)).send(work, self._jobs)
+        noted = await abegin(note_of_jobs(None, [call])) if id is None else named(id)
+        work = partial(
+            Jobs.enqueue,
+            call=as_noted(call, noted),
+            is_named=id is not None,
+            is_stored=noted.is_repeatable,
+            keeps_existing=keep_existing or is_replay(),
+        )
+        return await noted.send(work, self._jobs)
 
     async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> TaskCall:
         """Make the message of a job from a worker's declaration of its task, and check its arguments."""

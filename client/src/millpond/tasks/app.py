@@ -32,7 +32,7 @@ from millpond.tasks._including import checked_names, import_all
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._schedules import Schedules
-from millpond.tasks._stored import Sending, send_prepared, tasks_of
+from millpond.tasks._stored import Sending, abegin_sends, begin_sends, send_prepared, tasks_of
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.deferral import adefault_deferral, default_deferral
@@ -654,7 +654,7 @@ class App:
     def send_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
         jobs = self._own(list(prepared))
         deferrals = [it for task in tasks_of(jobs) if (it := default_deferral(task))]
-        sending = Sending(self, jobs, deferrals[0] if deferrals else None)
+        sending = Sending(self, jobs, begin_sends(jobs), deferrals[0] if deferrals else None)
         for deferred in sending.deferred:
             deferrals[0].add(deferred)
         return sending.handles(self.session.call(self.sending(sending.direct)) if sending.direct else [])
@@ -662,7 +662,7 @@ class App:
     async def asend_many(self, prepared: Iterable[Prepared]) -> list[Job[Any]]:
         jobs = self._own(list(prepared))
         deferrals = [it for task in tasks_of(jobs) if (it := await adefault_deferral(task))]
-        sending = Sending(self, jobs, deferrals[0] if deferrals else None)
+        sending = Sending(self, jobs, await abegin_sends(jobs), deferrals[0] if deferrals else None)
         for deferred in sending.deferred:
             await deferrals[0].aadd(deferred)
         direct = sending.direct

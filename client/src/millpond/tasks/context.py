@@ -45,8 +45,9 @@ from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
 from millpond.tasks._steps.call import Branch, Outcome, StepCall
 from millpond.tasks._steps.emitting import is_on_event_loop, running_task
 from millpond.tasks._steps.failures import running_item
+from millpond.tasks._steps.new_sends import prepare_send
 from millpond.tasks._steps.numbering import Numbering
-from millpond.tasks._steps.sends import Once, Sends
+from millpond.tasks._steps.sends import Content, Note, Once, Sends
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
 from millpond.tasks._steps.undoing import CONTINUE_AS
@@ -72,6 +73,8 @@ T = TypeVar("T")
 NOTE_CHARACTERS_MAX: Final = 1000
 
 running: Final[ContextVar[Current | None]] = running_job
+_in_function: Final[ContextVar[Current | None]] = ContextVar("millpond_function", default=None)
+"""Set in a task's function, and so in the branches that it starts, but not in its hooks."""
 _beginning: Final = threading.Lock()
 """Held while a job gets its `Stepper`, since two threads of a body may call its first step at once."""
 
@@ -203,6 +206,13 @@ class Current(StepCalls):
         """Whether the caller is the task's function, and neither a step's function nor a hook."""
         return self._is_in_function and self.step_name is None
 
+    @property
+    def _is_in_branch(self) -> bool:
+        """As `_is_in_body`, but also in a branch that outlasts the function, if another pass may follow."""
+        if self._is_in_function or self.stepper is None:
+            return self._is_in_body
+        return _in_function.get() is self and self.step_name is None and not self.stepper.has_returned
+
     @staticmethod
     def _loaded(stepper: Stepper) -> Stepper:
         if not stepper.rules.is_loaded and not is_on_event_loop():  # a coroutine's are loaded before it runs
@@ -252,6 +262,7 @@ class Current(StepCalls):
         self._body_task = task
         self._outer_error = sys.exception()
         self._is_in_function = True
+        _in_function.set(self)
         if self._has_output:
             with suppress(Suspended):  # the body's first call raises it again
                 self._stepper().emitter.take_over()
@@ -261,6 +272,7 @@ class Current(StepCalls):
 
     def _end_body(self) -> Stepper | None:
         """Note that the task's function has ended. Returns the state of the pass, if the job has one."""
+        _in_function.set(None)
         with _beginning:
             self._is_in_function = False
             return self.stepper
@@ -303,24 +315,40 @@ class Current(StepCalls):
                 self._sends = self._sends or Sends()
         return self._sends
 
-    def _note_send(self, what: str) -> None:
-        """Note a send without an ID. Raises Suspended if the body has made it in an earlier pass."""
-        if not self._is_in_body:
-            return
+    def _claim_send(self, content: Content, new_id: str, now_ms: int) -> Note:
+        """Return the note of a send without an ID, which the body is about to make."""
         sends = self._sent()
-        sends.unnamed = sends.unnamed or what
-        stepper = self.stepper and self._loaded(self.stepper)
-        if stepper is not None and stepper.skipped(stepper.path.latest_turn):
-            stepper.end(Stop("fail", sends.error()))
-
-    def _once(self, what: tuple[str, ...]) -> Once:
-        """Begin a send with an ID, which the body makes in only one pass."""
-        if not self._is_in_body:
-            return Once()
         if self.stepper is None:
-            return self._sent().once(what, None, 0)
+            return sends.claim(content, new_id, now_ms, 0)
+        rules = self._loaded(self.stepper).rules
+        if rules.history.steps or rules.history.calls:
+            sends.begin_steps(rules)
+        if self.stepper.has_refused:  # a clean-up does not take the place of the job's other sends
+            content = content._replace(target=f"{content.target} after its cancellation")
+        is_body_thread = threading.get_ident() == self._body_thread
+        position = self.stepper.path.position(None if is_body_thread else running_item())
+        return sends.claim(content, new_id, now_ms, position)
+
+    def _begin_send(self, note: Note) -> Once:
+        sends = self._sent()
+        if sends.rules is not None and note.answer is None:
+            stepper = self._stepper()
+            blocking(prepare_send(StepCall(self, stepper, ThreadBranch(stepper), "", "step"), note))
+        return sends.once_for(note)
+
+    async def _abegin_send(self, note: Note) -> Once:
+        sends = self._sent()
+        if sends.rules is not None and note.answer is None:
+            stepper = self._stepper()
+            await prepare_send(StepCall(self, stepper, self._task_branch(stepper), "", "step"), note)
+        return sends.once_for(note)
+
+    def _named_send(self, what: tuple[str, ...]) -> Once:
+        """Begin a send with an ID, which the body makes in only one pass."""
+        if self.stepper is None:
+            return self._sent().named(what, None, 0)
         stepper = self._loaded(self.stepper)
-        return self._sent().once(what, stepper.rules.history, stepper.path.latest_turn)
+        return self._sent().named(what, stepper.rules.history, stepper.path.latest_turn)
 
     def progress(self, done: float, *, of: float | None = None, note: str = "") -> None:
         """Report the job's progress, which any process can read from `job.info().progress`.
@@ -442,11 +470,13 @@ class Current(StepCalls):
         return StepCall(self, stepper, ThreadBranch(stepper), name, kind)
 
     def _in_task(self, name: str, kind: Kind) -> StepCall:
+        stepper = self._begin(name)
+        return StepCall(self, stepper, self._task_branch(stepper), name, kind)
+
+    def _task_branch(self, stepper: Stepper) -> Branch:
         from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
 
-        stepper = self._begin(name)
-        branch: Branch = TaskBranch(self, stepper, self._app._step_hooks)  # noqa: SLF001 - not for users
-        return StepCall(self, stepper, branch, name, kind)
+        return TaskBranch(self, stepper, self._app._step_hooks)  # noqa: SLF001 - not for users
 
     @property
     def step_name(self) -> str | None:

@@ -16,12 +16,14 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
+from millpond.tasks._body_sends import UNNOTED
 from millpond.tasks._databases import blocked_thread, django_transactions
 from millpond.tasks._rules.jobs import Enqueued
-from millpond.tasks.job import UNNOTED, job_of
+from millpond.tasks.job import job_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
+    from millpond.tasks._steps.sends import Once
     from millpond.tasks.app import App
     from millpond.tasks.task import Prepared, Task
 
@@ -31,24 +33,33 @@ _DJANGO = "millpond.django.transactions"
 class Deferred:
     """Jobs that wait for a commit, and their handles."""
 
-    def __init__(self, app: App, prepared: Sequence[Prepared], *, is_coming: bool) -> None:
+    def __init__(self, app: App, prepared: Sequence[Prepared], noted: Once, *, is_coming: bool) -> None:
         """`is_coming`: the jobs go into an outbox, so their handles also wait for the relay."""
         self._app = app
         self.prepared = prepared
         self.jobs = [job_of(app, job.call, Enqueued(job.id, is_new=True), is_sent=False) for job in prepared]
         for job in self.jobs:
             job.is_coming = is_coming
-        self.noted = UNNOTED
-        """Tells the body that has enqueued a single job that its transaction has committed."""
+        self.noted = noted
+        """Tells the body that has enqueued the jobs that its transaction has committed."""
 
     def note_committed(self) -> None:
         """Note that the jobs are sent, or in an outbox for good."""
         self.noted.note(self.jobs[0].id, self.jobs[0].is_new)
 
+    @property
+    def is_noted(self) -> bool:
+        return self.noted is not UNNOTED
+
+    def note_committing(self) -> None:
+        """Note that the jobs' transaction is about to commit. If that fails, so does the body's attempt."""
+        self.noted.note_at_pause(self.jobs[0].id, self.jobs[0].is_new)
+
     def send(self, *, is_stored: bool = False) -> None:
         """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle then stands for that
         job. `is_stored`: an outbox may send them too.
         """
+        is_stored |= self.noted.is_repeatable
         try:
             sent = self._app.session.call(self._app.sending(self.prepared, is_stored=is_stored))
         except InvalidRequest as error:

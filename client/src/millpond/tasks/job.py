@@ -11,14 +11,15 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from msgspec import json
+from msgspec import Raw, json
 
 from millpond._jobs.backend_types import Stored
 from millpond._jobs.call import TaskCall
 from millpond._jobs.status import JobInfo, State, Status, View, failure_of
 from millpond.tasks._advice import missing_attribute
+from millpond.tasks._body_sends import abegin_message, begin_message, signal_once, yes_or_no
 from millpond.tasks._output import JobOutput
 from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Record, cancel_batch, count_states, find_batch, jobs_in
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T")
-UNNOTED: Final = Once()
 
 
 class Job(Generic[R]):
@@ -430,7 +430,9 @@ class Job(Generic[R]):
                 a different value.
             RecordTooLarge: The value exceeds the app's `value_bytes_max`.
         """
-        return self._app.session.call(self._sending(channel, value, idempotency_key), repeats=True)
+        sent = sent_to_job(value, self._app.value_bytes_max)
+        noted = begin_message(self.id, channel, sent[0], idempotency_key)
+        return self._app.session.call(self._sending(channel, sent, idempotency_key, noted), repeats=True)
 
     async def asend_message(
         self, channel: str, value: Any = None, *, idempotency_key: str | None = None
@@ -454,21 +456,22 @@ class Job(Generic[R]):
                 a different value.
             RecordTooLarge: The value exceeds the app's `value_bytes_max`.
         """
-        return await self._app.session.acall(self._sending(channel, value, idempotency_key), repeats=True)
+        sent = sent_to_job(value, self._app.value_bytes_max)
+        noted = await abegin_message(self.id, channel, sent[0], idempotency_key)
+        work = self._sending(channel, sent, idempotency_key, noted)
+        return await self._app.session.acall(work, repeats=True)
 
-    def _sending(self, channel: str, value: Any, key: str | None) -> Work[bool]:
-        bytes_max = self._app.value_bytes_max
-        encoded, shape = sent_to_job(value, bytes_max)
+    def _sending(self, channel: str, sent: tuple[bytes, Raw], key: str | None, noted: Once) -> Work[bool]:
         send = partial(
             Jobs.send_message,
             channel=channel,
-            value=encoded,
-            shape=shape,
-            bytes_max=bytes_max,
+            value=sent[0],
+            shape=sent[1],
+            bytes_max=self._app.value_bytes_max,
             request=new_id(),
-            idempotency_key=key,
+            idempotency_key=noted.id if noted.is_repeatable else key,
         )
-        return message_once(self._doing(partial(send, sent=self._sent)), self.id, channel, key)
+        return yes_or_no(noted, self._doing(partial(send, sent=self._sent)))
 
 
 def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
@@ -487,49 +490,6 @@ def _holder_of_order() -> str:
     """Return the running job's ID, if other jobs may wait for it in a line."""
     job = running_job.get()
     return job.id if job is not None and job.message.holds_order else ""
-
-
-def note_send(what: str) -> None:
-    """Tell the running job, if any, of a send without an ID. `what` follows "the body"."""
-    if (job := running_job.get()) is not None:
-        job._note_send(what)  # noqa: SLF001 - not for users
-
-
-def is_replay() -> bool:
-    """Whether the caller is a body that repeats an earlier pass, whose jobs may have been cancelled since."""
-    job = running_job.get()
-    return job is not None and job.is_replaying
-
-
-def once(*what: str) -> Once:
-    """Tell the running job, if any, of a send that these names identify."""
-    job = running_job.get()
-    return UNNOTED if job is None else job._once(what)  # noqa: SLF001 - not for users
-
-
-def message_once(send: Work[bool], job: str, channel: str, key: str | None) -> Work[bool]:
-    """Return the work that sends a message, unless the calling body has sent it in an earlier pass."""
-    if key is None:
-        note_send(f"sends a message to job {job}")
-        return send
-    return _bool_once(send, job, "message", channel, key)
-
-
-def signal_once(send: Work[bool], job: str, name: str, value: bytes) -> Work[bool]:
-    """The same for a signal, whose repeat would also replace a later one."""
-    return send if running_job.get() is None else _bool_once(send, job, "signal", name, value.decode())
-
-
-def _bool_once(send: Work[bool], *what: str) -> Work[bool]:
-    noted = once(*what)
-
-    async def answer(jobs: Jobs) -> Enqueued:
-        return Enqueued("", await send(jobs))
-
-    async def work(jobs: Jobs) -> bool:
-        return (await noted.send(answer, jobs)).is_new
-
-    return work
 
 
 class Batch(Generic[R]):

@@ -26,13 +26,14 @@ from msgspec import Raw, Struct, json, structs
 from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, encode, key_of, lane_of
 from millpond._jobs.ids import beside_key, beside_line
 from millpond.tasks._advice import missing_attribute, with_checked_options
+from millpond.tasks._body_sends import abegin, as_noted, begin, is_replay, named, note_of_jobs, running_body
 from millpond.tasks._raised import running_job
-from millpond.tasks._rules.batches import Planned, Record, check_same_work, enqueue_batch, plan
+from millpond.tasks._rules.batches import Planned, Record, check_same_work, enqueue_batch, jobs_in, plan
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.schemas import Declaration
-from millpond.tasks._steps.sends import Once
+from millpond.tasks._steps.sends import Note, Once
 from millpond.tasks.deferral import Deferral, Deferred, adefault_deferral, default_deferral, deferral_of
-from millpond.tasks.job import UNNOTED, Batch, Job, batch_of, is_replay, job_of, note_send, once
+from millpond.tasks.job import Batch, Job, batch_of, job_of
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
@@ -238,41 +239,46 @@ class Bound(Generic[P, R]):
             ClusterUnavailable: No broker is reachable. Other errors from sending a record can be raised too.
         """
         call = self._call(args, kwargs)
-        noted = self._once(call)
+        noted = named(call.id) if self._options.id else await abegin(self._note_of(call))
+        call = as_noted(call, noted)
         if noted.earlier is not None:
             return job_of(self._task.app, call, noted.earlier, is_sent=False)
         if deferral := await adefault_deferral(self._task) if self._deferral is None else self._deferral:
-            deferred = self._deferred([call], deferral)
-            deferred.noted = noted
+            deferred = self._deferred([call], deferral, noted)
             await deferral.aadd(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
-        if self._options.id is not None:  # as in `submit`
-            return self._job(call, await session.acall(partial(noted.send, self._submit(call))))
-        return self._job(call, await session.aenqueue(call, self._submit(call)))
+        work = self._submit(call, noted)
+        if self._options.id or noted.is_repeatable:  # as in `submit`
+            return self._job(call, await session.acall(partial(noted.send, work)))
+        enqueued = await session.aenqueue(call, work)
+        noted.note(*enqueued)
+        return self._job(call, enqueued)
 
     def submit(self, call: TaskCall) -> Job[R]:
         # Adapters call this with the call of a prepared job.
-        noted = self._once(call)
+        noted = named(call.id) if self._options.id else begin(self._note_of(call))
+        call = as_noted(call, noted)
         if noted.earlier is not None:
             return job_of(self._task.app, call, noted.earlier, is_sent=False)
         if deferral := default_deferral(self._task) if self._deferral is None else self._deferral:
-            deferred = self._deferred([call], deferral)
-            deferred.noted = noted
+            deferred = self._deferred([call], deferral, noted)
             deferral.add(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
-        if self._options.id is not None:  # another job may have this id, so the fast path cannot send it
-            return self._job(call, session.call(partial(noted.send, self._submit(call))))
-        return self._job(call, session.enqueue(call, self._submit(call)))
+        work = self._submit(call, noted)
+        if self._options.id or noted.is_repeatable:  # a job may have this id, so the fast path cannot send it
+            return self._job(call, session.call(partial(noted.send, work)))
+        enqueued = session.enqueue(call, work)
+        noted.note(*enqueued)
+        return self._job(call, enqueued)
 
-    def _once(self, call: TaskCall) -> Once:
-        """Tell the running job, if any, of this enqueue. Raises Suspended."""
-        if self._options.id is not None:
-            return once(call.id)
-        if call.is_follow_up:
-            note_send(f"enqueues {call.task}")
-        return UNNOTED
+    def _note_of(self, call: TaskCall) -> Note | None:
+        """Return the note of a job without a chosen id, if a body enqueues it."""
+        job = running_body()
+        if job is None:
+            return None
+        return job._sent().prepared.get(call.id) or note_of_jobs(self._task.app, [call])  # noqa: SLF001 - not for users
 
     @property
     def _keeps_existing(self) -> bool:
@@ -292,14 +298,19 @@ class Bound(Generic[P, R]):
                 large.
             InvalidConfig: `after_commit` or `outbox` was set with `using`.
         """
+        call = self._call(args, kwargs)
+        is_sent_later = self._options.id is None and not self._deferral
+        if is_sent_later and (job := running_body()) and (note := self._note_of(call)):
+            job._sent().keep_prepared(note)  # noqa: SLF001 - not for users
+            call = as_noted(call, note)
+        return self._prepared(call)
+
+    def _prepared(self, call: TaskCall) -> Prepared:
         if self._deferral:
             raise InvalidConfig(
                 key="using", reason="after_commit= and outbox= are for the calls that enqueue"
             )
-        call = self._call(args, kwargs)
         is_named = self._options.id is not None
-        if not is_named and (job := running_job.get()) is not None and job.step_name is None:
-            job._sent().prepared.add(call.id)  # noqa: SLF001 - not for users
         prepared = Prepared(self._task.app.name, call, is_named=is_named, keeps_existing=self._keeps_existing)
         if self._deferral is None:  # not a field: whoever sends a stored job is a relay, which must not wait
             prepared.__dict__["task"] = self._task
@@ -325,7 +336,7 @@ class Bound(Generic[P, R]):
         if options.id is not None or has_time_of_its_own:
             reason = "another job or a batch starts it, so it cannot have id=, at= or debounce="
             raise InvalidConfig(key="then", reason=reason)
-        return self.prepare(*args, **kwargs)
+        return self._prepared(self._call(args, kwargs))
 
     def enqueue_many(
         self, calls: Iterable[Arguments], *, then: Prepared | None = None, errors: Errors = "wait"
@@ -356,11 +367,13 @@ class Bound(Generic[P, R]):
                 `keep_existing`, only if it belongs to another task, or has other jobs and was only partly
                 sent.
         """
-        planned = self._planned(calls, then, errors)
+        members, note = self._members(calls, then, errors)
+        noted = begin(note)
+        planned = self._planned(members, then, errors, noted)
         deferral = default_deferral(self._task) if self._deferral is None else self._deferral
-        if not deferral:
-            return self._task.app.session.call(self._submit_many(planned))
-        deferred, batch = self._deferred_many(planned, deferral)
+        if noted.earlier is not None or not deferral:
+            return self._task.app.session.call(self._submit_many(planned, noted))
+        deferred, batch = self._deferred_many(planned, deferral, noted)
         if deferred.prepared:
             deferral.add(deferred)
         return batch
@@ -393,11 +406,13 @@ class Bound(Generic[P, R]):
                 `keep_existing`, only if it belongs to another task, or has other jobs and was only partly
                 sent.
         """
-        planned = self._planned(calls, then, errors)
+        members, note = self._members(calls, then, errors)
+        noted = await abegin(note)
+        planned = self._planned(members, then, errors, noted)
         deferral = await adefault_deferral(self._task) if self._deferral is None else self._deferral
-        if not deferral:
-            return await self._task.app.session.acall(self._submit_many(planned))
-        deferred, batch = self._deferred_many(planned, deferral)
+        if noted.earlier is not None or not deferral:
+            return await self._task.app.session.acall(self._submit_many(planned, noted))
+        deferred, batch = self._deferred_many(planned, deferral, noted)
         if deferred.prepared:
             await deferral.aadd(deferred)
         return batch
@@ -432,10 +447,15 @@ class Bound(Generic[P, R]):
         task.signature.check_fields(arguments)
         return call
 
-    def _submit(self, call: TaskCall) -> Work[Enqueued]:
+    def _submit(self, call: TaskCall, noted: Once) -> Work[Enqueued]:
         """Return the work that enqueues one job on the normal path."""
-        keeps = self._keeps_existing
-        return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None, keeps_existing=keeps)
+        return partial(
+            Jobs.enqueue,
+            call=call,
+            is_named=self._options.id is not None,
+            is_stored=noted.is_repeatable,
+            keeps_existing=self._keeps_existing,
+        )
 
     def _job(self, call: TaskCall, job: Enqueued) -> Job[R]:
         return job_of(self._task.app, call, job)
@@ -444,34 +464,37 @@ class Bound(Generic[P, R]):
         self,
         calls: Sequence[TaskCall],
         deferral: Deferral,
+        noted: Once,
         then: TaskCall | None = None,
         batch: Record | None = None,
     ) -> Deferred:
         """Return jobs for the deferral to hold back. `then` and `batch` are those of a batch's members."""
         app = self._task.app
         is_named = self._options.id is not None and batch is None
-        keeps = self._keeps_existing
+        keeps = self._keeps_existing or (noted.is_repeatable and batch is not None)
         prepared = [Prepared(app.name, call, then, is_named, batch, keeps) for call in calls]
-        return Deferred(app, prepared, is_coming=deferral.is_outbox)
+        return Deferred(app, prepared, noted, is_coming=deferral.is_outbox)
 
-    def _deferred_many(self, planned: Planned, deferral: Deferral) -> tuple[Deferred, Batch[R]]:
+    def _deferred_many(self, planned: Planned, deferral: Deferral, noted: Once) -> tuple[Deferred, Batch[R]]:
         """Return the jobs of a batch for the deferral to hold back, and the batch's handle."""
         record, calls, then = planned
         if then is None:
-            continuation = self._deferred([], deferral, None, record)
+            continuation = self._deferred([], deferral, noted, None, record)
             then_job = None
         else:
-            continuation = self._deferred([then], deferral, None, record)
+            continuation = self._deferred([then], deferral, noted, None, record)
             then_job = continuation.jobs[0]
         if calls:  # each member carries the continuation
-            deferred = self._deferred(calls, deferral, then, record)
+            deferred = self._deferred(calls, deferral, noted, then, record)
         else:
             deferred = continuation
         members = deferred.jobs[: len(calls)]
         return deferred, batch_of(self._task.app, record, members, then_job, is_new=True)
 
-    def _planned(self, items: Iterable[Arguments], then: Prepared | None, errors: Errors) -> Planned:
-        """Check all that `enqueue_many` was given, and return the batch with its messages."""
+    def _members(
+        self, items: Iterable[Arguments], then: Prepared | None, errors: Errors
+    ) -> tuple[list[TaskCall], Note | None]:
+        """Check all that `enqueue_many` was given. Returns the messages, and their note in a body."""
         app = self._task.app
         if errors not in ("wait", "collect"):
             raise InvalidConfig(key="errors", reason=f"{errors!r} is not 'wait' or 'collect'")
@@ -484,23 +507,31 @@ class Bound(Generic[P, R]):
                 raise InvalidConfig(key="then", reason=reason)
         # "member" only saves making an id for each call, since `plan` gives the members their ids.
         calls = [self._call(*self._split(item, index), "member") for index, item in enumerate(items)]
-        if self._options.id is None and (calls or then):
-            note_send(f"enqueues a batch of {self._task.name}")
+        if self._options.id is not None or running_body() is None:
+            return calls, None
+        return calls, note_of_jobs(app, [*calls, then.call] if then else calls, batch=new_id())
+
+    def _planned(self, calls: list[TaskCall], then: Prepared | None, errors: Errors, noted: Once) -> Planned:
         return plan(
             calls,
             then.call if then else None,
-            name=self._options.id or "",
+            name=noted.id if noted.is_repeatable else self._options.id or "",
             collects=errors == "collect",
-            token=new_id(),
-            now_ms=app.session.now_ms(),
+            token=noted.id or new_id(),
+            now_ms=noted.at_ms or self._task.app.session.now_ms(),
         )
 
-    def _submit_many(self, planned: Planned) -> Work[Batch[R]]:
+    def _submit_many(self, planned: Planned, noted: Once) -> Work[Batch[R]]:
         """Return the work that enqueues a batch, or finds the earlier batch with the same id."""
-        keeps_existing = self._keeps_existing
+        keeps_existing = self._keeps_existing or noted.is_repeatable
 
         async def submit(jobs: Jobs) -> Batch[R]:
             app = self._task.app
+            if noted.earlier is not None:
+                record = planned.record
+                pairs = zip(await jobs_in(jobs.port, record, range(record.size)), planned.calls, strict=True)
+                members = [Job[R](app, job, record.lane, is_new=job == call.id) for job, call in pairs]
+                return batch_of(app, record, members, is_new=True)
             record, enqueued = await enqueue_batch(jobs, planned)
             # `enqueue_batch` has compared the tasks if both records have their aliases.
             is_compared = record.aliases is not None and planned.record.aliases is not None
@@ -511,6 +542,7 @@ class Bound(Generic[P, R]):
             if not keeps_existing:
                 check_same_work(record, planned.record)
             members = [Job[R](app, job.id, record.lane, is_new=job.is_new) for job in enqueued]
+            noted.note(record.id, True)
             return batch_of(app, record, members, is_new=record.token == planned.record.token)
 
         return submit

@@ -1,14 +1,18 @@
-"""A body makes a send with an ID once, and each pass gets the same answer (rule J11)."""
+"""A body makes each send once, and each pass gets the same answer (rule J11)."""
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from datetime import timedelta
+from itertools import count
 
 import pytest
 
 from millpond.errors import InvalidRequest
-from millpond.tasks import App, Fail, JobFailed, current
+from millpond.tasks import App, Fail, JobCancelled, JobFailed, current
+from millpond.tasks._raised import Suspended
+from millpond.tasks._steps import sends
 
 
 @pytest.fixture
@@ -28,7 +32,7 @@ def test_a_retry_from_a_step_repeats_only_the_sends_after_that_step(app, millpon
     show = app.task(name="show")(lambda text: shown.extend([text]))
 
     @app.task
-    def count():
+    def take_stock():
         current().step("open", int)
         show.using(id="banner", debounce=1).enqueue("counting")
         left = current().step("count", stock.pop)
@@ -37,7 +41,7 @@ def test_a_retry_from_a_step_repeats_only_the_sends_after_that_step(app, millpon
         if not left:
             raise Fail("miscounted")
 
-    job = count.enqueue()
+    job = take_stock.enqueue()
     with pytest.raises(JobFailed):
         job.result()
     stock.append(5)
@@ -80,3 +84,209 @@ def test_signals_keyed_messages_and_prepared_jobs_are_not_sent_again_after_keep(
     job = flow.enqueue(listen.enqueue().id)
     pass_weeks(millpond_tasks, 7)
     assert (job.info().state, set(added), printed) == ("done", {True}, [True])
+
+
+# --- sends without an ID ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def mailed():
+    return []
+
+
+@pytest.fixture
+def mail(app, mailed):
+    return app.task(name="mail", keep=60)(lambda number: mailed.extend([number]))
+
+
+@pytest.fixture
+def senders(app, mail, mailed):
+    """Each way to send the number 7. It returns what identifies the send."""
+    unique = app.task(name="unique", unique=True, keep=60)(lambda number: mailed.extend([number]))
+
+    @app.task
+    def inbox() -> None:
+        for turn in count():
+            current().step(
+                f"mail {turn}", mailed.append, current().receive_message(f"{turn}", channel="post")
+            )
+
+    listener = inbox.enqueue()
+    return {
+        "job": lambda: mail.enqueue(7).id,
+        "unique": lambda: unique.enqueue(7).id,
+        "debounce": lambda: mail.using(debounce=1).enqueue(7).id,
+        "batch": lambda: [job.id for job in mail.enqueue_many([(7,)])],
+        "unique batch": lambda: [job.id for job in unique.enqueue_many([(7,), (7,)])],
+        "callback": lambda: mail.enqueue_many([], then=mail.later(7)).then.id,
+        "prepared": lambda: [(prepared := mail.prepare(7)).id, app.send(prepared).id],
+        "message": lambda: listener.send_message("post", 7),
+    }
+
+
+WAYS = ["job", "unique", "debounce", "batch", "unique batch", "callback", "prepared", "message"]
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("place", ["before the first step", "between steps"])
+def test_a_send_happens_once_through_errors_and_long_waits(
+    app, millpond_tasks, senders, mailed, *, way, place
+):
+    seen, numbers = [], ["x", "1"]
+
+    @app.task(retries=[60])
+    def order() -> None:
+        if place == "between steps":
+            current().step("charge", int)
+        seen.append(senders[way]())
+        current().step("ship", lambda: int(numbers.pop(0)))
+        current().sleep("guarantee", timedelta(days=45))
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    millpond_tasks.advance(60)
+    pass_weeks(millpond_tasks, 7)
+    assert (job.info().state, mailed, len(seen)) == ("done", [7], 3)
+    assert seen[0] == seen[1]
+    assert seen[0] == seen[2] or way == "unique batch"  # its owners have forgotten the jobs
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_send_happens_once_although_its_pass_dies_right_after_it(app, millpond_tasks, senders, mailed, way):
+    seen = []
+
+    @app.task
+    def order() -> None:
+        current().step("charge", int)
+        seen.append(senders[way]())
+        if len(seen) == 1:  # as after a crash, nothing more is stored
+            current().stepper.note_error(OSError())
+            raise Suspended
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    job.result()
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert (mailed, seen) == ([7], seen[:1] * 2)
+
+
+def test_equal_sends_count_and_a_new_run_or_a_retry_from_a_step_sends_again(
+    app, millpond_tasks, mail, mailed
+):
+    failures = [Fail()]
+
+    @app.task
+    def remind(run: int) -> None:
+        mail.enqueue(run)
+        for week in range(2):
+            current().sleep(f"week {week}", 60)
+            mail.enqueue(10 * week + 10)
+            mail.enqueue(10 * week + 10)
+        if failures:
+            raise failures.pop()
+        if not run:
+            current().continue_as(remind.later(1))
+
+    job = remind.enqueue(0)
+    with pytest.raises(JobFailed):
+        job.result()
+    job.retry(from_step="week 1")
+    job.result()
+    millpond_tasks.drain()
+    assert mailed == [0, 10, 10, 20, 20, 20, 20, 1, 10, 10, 20, 20]
+
+
+def test_a_plain_task_sends_in_each_attempt(app, millpond_tasks, mail, mailed):
+    @app.task(retries=[1])
+    def plain() -> None:
+        mail.enqueue(1)
+        if current().attempt == 1:
+            raise OSError
+
+    plain.enqueue().result()
+    millpond_tasks.drain()
+    assert mailed == [1, 1]
+
+
+@pytest.mark.parametrize("change", ["argument", "added", "too many"])
+def test_a_send_that_may_be_a_repeat_stops_the_job_first(
+    app, millpond_tasks, mail, mailed, *, monkeypatch, change
+):
+    passes = count()
+    if change == "too many":
+        monkeypatch.setattr(sends, "EARLY_BYTES_MAX", 0)
+
+    @app.task
+    def order() -> None:
+        number = next(passes)
+        if change != "too many":
+            current().step("charge", int)
+        if number or change != "added":
+            mail.enqueue(number * (change == "argument"))
+        current().sleep("nap", 60)
+
+    job = order.enqueue()
+    for _ in range(2):
+        millpond_tasks.drain()
+        millpond_tasks.advance(60)
+    assert (job.info().waits_for, mailed) == ("release", [] if change == "added" else [0])
+
+
+def test_branches_may_send_in_another_order_and_beyond_an_earlier_pass(app, millpond_tasks, mail, mailed):
+    passes = count()
+
+    async def notify(number):
+        await asyncio.sleep(0.02 * (2 - number))
+        await mail.aenqueue(number)
+
+    @app.task(retries=[1])
+    async def order() -> None:
+        await current().astep("charge", int)
+        if not next(passes):
+            await asyncio.gather(notify(0))
+            raise OSError
+        await asyncio.gather(*map(notify, range(3)))
+
+    order.enqueue().result()
+    millpond_tasks.drain()
+    assert sorted(mailed) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("job_id", "state"), [(None, "failed"), ("alert", "done")])
+def test_a_send_after_an_error_makes_it_permanent_unless_it_has_an_id(
+    app, millpond_tasks, mail, mailed, *, job_id, state
+):
+    numbers = ["x", "1"]
+
+    @app.task(retries=[1])
+    def render() -> None:
+        try:
+            current().step("use", lambda: int(numbers.pop(0)))
+        finally:
+            mail.using(id=job_id).enqueue(1)
+
+    job = render.enqueue()
+    with suppress(JobFailed):
+        job.result()
+    millpond_tasks.drain()
+    assert (job.info().state, mailed, len(numbers)) == (state, [1], int(job_id is None))
+
+
+def test_a_finally_block_sends_when_its_wait_is_over_or_cancelled(app, millpond_tasks, mail, mailed):
+    @app.task
+    def render(number: int) -> None:
+        current().step("use", int)
+        try:
+            with suppress(JobCancelled):
+                current().wait("rendered")
+        finally:
+            mail.enqueue(number)
+
+    first, second = render.enqueue(1), render.enqueue(2)
+    millpond_tasks.drain()
+    assert mailed == []
+    first.signal("rendered")
+    second.cancel()
+    millpond_tasks.drain()
+    assert (sorted(mailed), second.info().state) == ([1, 2], "cancelled")

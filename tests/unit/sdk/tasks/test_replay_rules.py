@@ -145,30 +145,6 @@ def voucher(app, ran):
     return app.task(name="voucher", keep=60)(lambda number=0: ran.append(number))
 
 
-SENDS = {
-    "job": lambda app, task: task.enqueue(),
-    "batch": lambda app, task: task.enqueue_many([()]),
-    "prepared": lambda app, task: app.send(task.prepare()),
-    "message": lambda app, task: (app.job(current().id).send_message("post"), task.using(id="v").enqueue()),
-}
-
-
-@pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
-@pytest.mark.parametrize("then", ["wait", "failing step"])
-def test_a_send_without_an_id_fails_the_job_before_it_is_repeated(
-    app, millpond_tasks, voucher, ran, *, send, then
-):
-    @app.task(retries=[1, 1])
-    def onboard() -> None:
-        send(app, voucher)
-        current().sleep("nap", 5) if then == "wait" else current().step("fail", int, "x")
-
-    with pytest.raises(JobFailed) as caught:
-        onboard.enqueue().result()
-    millpond_tasks.drain()
-    assert (caught.value.type, ran) == ("InvalidRequest", [0])
-
-
 def test_sends_in_steps_in_plain_tasks_and_after_the_last_wait_are_allowed(app, millpond_tasks, voucher, ran):
     @app.task(retries=0)
     def onboard() -> None:
@@ -284,9 +260,11 @@ def test_concurrent_branches_cannot_share_a_numbered_name(app, how):
     assert job.info().state == ("failed" if how in ("at once", "one is late") else "done")
 
 
-@pytest.mark.parametrize("is_renamed", [False, True])
-def test_branches_may_reach_a_semaphore_in_another_order(app, millpond_tasks, ran, is_renamed):
-    passes, running, permits = [], [], asyncio.BoundedSemaphore(2)
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_a_replay_keeps_to_a_semaphore_and_stops_if_that_rules_out_the_stored_order(
+    app, millpond_tasks, ran, is_reversed
+):
+    passes, running = [], []
 
     async def mail(number):
         running.append(number)
@@ -294,23 +272,25 @@ def test_branches_may_reach_a_semaphore_in_another_order(app, millpond_tasks, ra
         ran.append((number, len(running)))
         running.remove(number)
 
-    async def limited(number):
+    async def limited(permits, number):
         async with permits:
-            await current().astep(f"{'send' if is_renamed and passes[1:] else 'mail'} {number}", mail, number)
+            await current().astep(f"mail {number}", mail, number)
             await current().asleep(f"rest {number}", 60)
 
     @app.task
     async def mail_all() -> None:
         passes.append(1)
-        await asyncio.gather(*map(limited, range(6)[:: -1 if passes[1:] else 1]))
+        permits = asyncio.BoundedSemaphore(2)
+        numbers = range(6)[:: -1 if is_reversed and passes[1:] else 1]
+        await asyncio.gather(*(limited(permits, number) for number in numbers))
 
     job = mail_all.enqueue()
-    for _ in range(2 if is_renamed else 5):
+    for _ in range(2 if is_reversed else 5):
         millpond_tasks.drain()
         millpond_tasks.advance(60)
-    assert job.info().state == ("retrying" if is_renamed else "done")
-    assert sorted(number for number, _ in ran) == list(range(2 if is_renamed else 6))
-    assert max(at_once for _, at_once in ran) == permits._value == 2
+    assert job.info().state == ("retrying" if is_reversed else "done")
+    assert sorted(number for number, _ in ran) == list(range(2 if is_reversed else 6))
+    assert max(at_once for _, at_once in ran) == 2
 
 
 def test_one_branch_may_number_steps_within_wait_for(app):

@@ -1,14 +1,11 @@
-"""A value arrives as it was sent, or the program is told; and so is a step that changes its arguments."""
+"""A value arrives as it was sent, or the program is told."""
 
 from __future__ import annotations
 
-import asyncio
-from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import StrEnum
-from functools import partial
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -17,7 +14,6 @@ import pytest
 
 from millpond.errors import InvalidArguments, InvalidRecord
 from millpond.tasks import App, InvalidMessage, JobFailed, current
-from millpond.tasks._steps.changes import PARTS_MAX, Snapshot
 
 
 class Patch(pydantic.BaseModel):
@@ -264,171 +260,11 @@ def test_a_sender_is_told_of_a_lost_subclass_and_of_a_shape_without_room(app):
         update.prepare([Patch(name="x" * 899_940)])
 
 
-@dataclass
-class Chat:
-    turns: list[dict[str, str]] = field(default_factory=lambda: [{"role": "system"}])
-
-    def ask(self):
-        self.turns[0]["role"] = "user"
-
-
-class Cart:
-    def __init__(self):
-        self.total = 0
-
-    def add(self):
-        self.total += 5
-
-
-def capturing(history):
-    return lambda: remember("why?", history)
-
-
-def remember(question, history):
-    history.append(question)
-
-
-@pytest.mark.parametrize(
-    ("make", "argument"),
-    [
-        (lambda: partial(remember, "why?", []), "history"),
-        (lambda: partial(remember, "why?", history=["hello"]), "history"),
-        (lambda: partial(Chat().ask), "self"),
-        (lambda: partial(Cart().add), "self"),
-        (lambda: partial({1}.add, 2), "self"),
-        (lambda: partial([2, 1].sort), "self"),
-        (lambda: partial(lambda pair: setattr(pair[1], "name", "Ann"), (1, Patch())), "pair"),
-        (lambda: partial(capturing([])), "history"),
-    ],
-)
-def test_a_step_that_changes_an_argument_fails_the_job(app, make, argument):
-    @app.task
-    async def body() -> None:
-        for turn in range(2):
-            call = make()
-            await current().astep(f"turn {turn}", call.func, *call.args, **call.keywords)
-
-    job = body.enqueue()
-    for _ in range(2):  # a retry must not skip the step
-        with pytest.raises(JobFailed, match=f"step 'turn 0'.* argument '{argument}'"):
-            job.result()
-        job.retry()
-
-
-def test_a_step_may_change_a_copy_but_not_the_parts_that_it_shares(app):
-    def extend(rows):
-        rows[0].append(1)
-
-    @app.task
-    def body(is_deep: bool) -> None:
-        rows = [[]]
-        current().step("literal", extend, rows=[[]])
-        current().step("list", remember, "why?", list(rows))
-        current().step("inner", extend, deepcopy(rows) if is_deep else list(rows))
-
-    body.enqueue(True).result()
-    with pytest.raises(JobFailed, match="step 'inner'"):
-        body.enqueue(False).result()
-
-
-def test_a_function_within_the_body_must_not_change_what_it_captures(app):
-    @app.task
-    def body() -> None:
-        names = []
-
-        def add():
-            names.append("Ann")
-
-        current().step("add", add)
-
-    with pytest.raises(JobFailed, match="argument 'names'"):
-        body.enqueue().result()
-
-
-def test_a_branch_may_change_what_a_parallel_step_only_reads(app):
-    async def quote(order, seconds):
-        await asyncio.sleep(seconds)
-        return order["id"]
-
-    @app.task
-    async def body() -> dict[str, int]:
-        async def fill(key, seconds):
-            order[key] = await current().astep(key, quote, order, seconds)
-
-        order = {"id": 1}
-        await asyncio.gather(fill("tax", 0), fill("shipping", 0.02))
-        return order
-
-    assert body.enqueue().result() == {"id": 1, "tax": 1, "shipping": 1}
-
-
 def test_an_untyped_message_keeps_standard_types(app):
     value = {"at": datetime(2027, 1, 5, tzinfo=UTC), "pair": (1, {2: Decimal(3)})}
     job = app.task(lambda: current().receive_message("first", channel="c") == value).enqueue()
     job.send_message("c", value)
     assert job.result() is True
-
-
-@dataclass
-class Gateway:
-    calls: list[int] = field(default_factory=list)
-    _token: str = ""
-
-    def charge(self):
-        self.calls.append(1)
-
-    def log_in(self):
-        self._token = "new"
-
-
-GATEWAY = Gateway()
-
-
-def test_a_step_may_change_a_global_object_or_a_private_field(app):
-    @app.task(retries=0)
-    def body() -> None:
-        current().step("charge", GATEWAY.charge)
-        current().step("log in", Gateway().log_in)
-
-    body.enqueue().result()
-
-
-def test_a_step_that_only_reads_or_writes_the_same_runs(app):
-    ring: list[Any] = [float("nan"), {"name": "Ann Lee"}]
-    ring.append(ring)
-
-    @app.task
-    def body() -> None:
-        current().step("tidy", lambda it: it[1].update(name=" Ann Lee".strip()), ring)
-
-    body.enqueue().result()
-
-
-def test_the_check_reads_a_bounded_number_of_parts_and_still_sees_a_length():
-    reads = []
-
-    @dataclass
-    class Row:
-        id: int
-
-        def __getattribute__(self, name):
-            reads.append(name)
-            return object.__getattribute__(self, name)
-
-    rows, history = [Row(0) for _ in range(20 * PARTS_MAX)], []
-    snapshot = Snapshot(partial(print, rows, history=history), (), print)
-    assert snapshot.change() is None
-    assert 0 < len(reads) <= 2 * PARTS_MAX
-    history.append("why?")
-    assert snapshot.change() == "print has changed its argument 'history'"
-
-
-def test_a_field_that_is_loaded_in_a_step_is_no_change():
-    row = Parcel(*range(5))
-    del row.due
-    snapshot = Snapshot(partial(print, row), (), print)
-    row.due = 4
-    assert snapshot.change() is None
 
 
 class Size(StrEnum):

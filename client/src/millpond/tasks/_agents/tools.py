@@ -22,7 +22,7 @@ STOP_CHECK_SECONDS: Final = 0.1
 class ToolCall(NamedTuple):
     tool: str
     arguments: Mapping[str, object]
-    """The values that the tool must not change, by name."""
+    """The values that the tool may change, by name."""
     sibling_ids: Collection[str]
     """The ids of the calls that run concurrently with this one."""
     caller: asyncio.Task[Any]
@@ -58,7 +58,7 @@ async def call_tool(job: Current, step: str, call: ToolCall, body: Callable[[], 
         is_group_failing = is_group_failing or any(map(failures.has_ended_body, errors_of_groups(job)))
         return is_group_failing
 
-    tool.__qualname__ = f"the tool {call.tool}"  # for the error about changed arguments
+    tool.__qualname__ = f"the tool {call.tool}"  # a step's function is known by its name
     if is_replayed and known is not None and known.cancellation is not None:
         result, error = await run()  # the replay has to cancel it again
     else:

@@ -32,7 +32,6 @@ from msgspec.structs import replace
 from millpond._jobs.call import checked_ms
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Function, StepCall
-from millpond.tasks._steps.changes import copies_among
 from millpond.tasks._steps.children import Children
 from millpond.tasks._steps.paths import callee_named, callee_of
 from millpond.tasks._steps.stepper import Stop
@@ -127,7 +126,8 @@ class StepCalls:
         `Counter` and `OrderedDict`. So are enums, named tuples, dataclasses, and attrs, msgspec and Pydantic
         classes that are defined at module level.
 
-        A function that mutates its arguments fails the job, as does a database transaction around the step.
+        What the function changes in the objects that it gets or captures is stored too, and a replay restores
+        it. A database transaction around the step fails the job.
 
         In a coroutine, use `astep`, which runs plain functions in threads, up to 32 concurrently per job.
 
@@ -181,7 +181,8 @@ class StepCalls:
         `Counter` and `OrderedDict`. So are enums, named tuples, dataclasses, and attrs, msgspec and Pydantic
         classes that are defined at module level.
 
-        A function that mutates its arguments fails the job, as does a database transaction around the step.
+        What the function changes in the objects that it gets or captures is stored too, and a replay restores
+        it. A database transaction around the step fails the job.
 
         Args:
             name: The name under which the outcome is stored. It must be unique within the job.
@@ -205,10 +206,9 @@ class StepCalls:
             call.stepper.fail(reason)
         waits, timeout_ms = self._options
         call.callee = callee_of(function)
-        copies = copies_among(args, kwargs)  # before anything else refers to them
+        call.run = partial(function, *args, **kwargs)
         return Function(
-            run=partial(function, *args, **kwargs),
-            copies=copies,
+            run=call.run,
             is_coroutine=inspect.iscoroutinefunction(function),
             converter=result_converter(function),
             waits=waits or (),

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
+import sysconfig
 import time
 from collections.abc import Iterable, Iterator
 from contextvars import Context, ContextVar
@@ -17,10 +18,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.tasks._raised import running_branch, running_step
-from millpond.tasks._steps.changes import LIBRARIES
 
 T = TypeVar("T")
 
+LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+"""The directories of the standard library and of installed packages."""
 REST: Final = 9
 """A search through all tasks is followed by a pause this many times as long. So searches take at most a tenth
 of the loop's time.
@@ -34,6 +36,7 @@ _JOINS: Final = {
     "Suspension._park",
     "Turns.take",
     "StepCall._keep_to_path",
+    "_let_others_send",
     "TaskBranch.repeat_cancellation",
     "TaskBranch.turn_of_cancellation",
     "TaskBranch.settle_timeouts",
@@ -135,6 +138,10 @@ def _is_of_program(frame: FrameType, package: str) -> bool:
     if module == package:
         return True
     return not (module == "millpond" or frame.f_code.co_filename.startswith(LIBRARIES))
+
+
+def has_branch_at_lock(job: object) -> bool:
+    return any(frame.f_code.co_qualname in _LOCKS for task in tasks_of(job) for frame in frames_of(task))
 
 
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, Protocol, TypeAlia
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._jobs.call import encode
+from millpond._jobs.call import NULL, encode
 from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
@@ -33,9 +33,10 @@ from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
-from millpond.tasks._steps.changes import Snapshot
+from millpond.tasks._steps.changes import Snapshot, StoredChanges, captured_values
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.paths import NO_FUNCTION
+from millpond.tasks._steps.replaying import Replay
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
 from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.shape import StoredValue
@@ -73,8 +74,6 @@ class Function(NamedTuple):
     """The function of a step, with its arguments and its options."""
 
     run: partial[Any]
-    copies: list[int | str]
-    """The positions and names of the arguments to which the body has no reference."""
     is_coroutine: bool
     converter: Json[Any] | None
     """For the function's return annotation. None if it has none that JSON can follow."""
@@ -203,6 +202,11 @@ class StepCall:
         """Whether the branch may have got JobCancelled before this call."""
         self.code: object = None
         """The code object of the step's function, if the call is made in a thread."""
+        self.run: partial[Any] | None = None
+        """The step's function with its arguments, if it has one."""
+        self._snapshot: Snapshot | None = None
+        self._changes = StoredChanges()
+        self._ended_calls = stepper.activity.ended
         self._job = job
         self.kind: Kind = kind
         self._rules = stepper.rules
@@ -256,6 +260,7 @@ class StepCall:
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
                 await branch.ask(self._rules.load)
+            stepper.environment.sends.begin_steps(self._rules)
             self._after = stepper.order.delivered
             known = stepper.begin(self.name, self.kind, self._after, self.callee)
             if check is not None:
@@ -288,7 +293,21 @@ class StepCall:
                 await self.branch.repeat_timeouts(name)
 
     async def _repeat(self, known: Entry) -> Outcome:
-        """Give the body a stored outcome again, in its turn."""
+        """Give the body a stored outcome again, with the changes that its function has made."""
+        if known.changes == NULL or self.run is None or self._snapshot is not None:
+            return await self._repeat_in_turn(known)
+        replay = Replay(self.stepper, known, self.run)
+        self._changes = StoredChanges(known.changes, known.changes)  # a cancellation may replace the outcome
+        try:
+            outcome = await self._repeat_in_turn(known)
+        except BaseException as error:  # all are re-raised
+            if self.branch.is_cancellation(error) and not self.stepper.has_ended:
+                replay.apply()
+            raise
+        replay.apply()
+        return outcome
+
+    async def _repeat_in_turn(self, known: Entry) -> Outcome:
         self._turn = known.turn
         self.stepper.order.claim(known.turn)
         if known.cancellation is not None:
@@ -370,11 +389,7 @@ class StepCall:
                 await branch.settle_timeouts()
             if self.name not in self._rules.history.steps and not is_added:
                 await self._keep_to_path()
-            await branch.keep_expiries(self.name)
-            if stepper.failures.has_open:
-                await branch.let_failures_spread()
-                stepper.check()
-                stepper.failures.bind(caught, partial(branch.unseen_errors, self.code))
+            await self.go_on_from(caught)
             return await anew(waiting)
         except BaseException as error:  # only a cancellation is noted, and all are re-raised
             if branch.is_cancellation(error):
@@ -382,6 +397,15 @@ class StepCall:
             raise
         finally:
             stepper.order.insertions.discard(self.name)
+
+    async def go_on_from(self, caught: list[str]) -> None:
+        """Make the timeouts that have expired final, and the `caught` failures."""
+        stepper = self.stepper
+        await self.branch.keep_expiries(self.name)
+        if stepper.failures.has_open:
+            await self.branch.let_failures_spread()
+            stepper.check()
+            stepper.failures.bind(caught, partial(self.branch.unseen_errors, self.code))
 
     async def _keep_to_path(self) -> None:
         """Before a new step: wait for the stored calls that are ahead, or leave the job to another release.
@@ -448,6 +472,12 @@ class StepCall:
             overlaps=overlaps,
             offset_ms=self._offset_ms,
             callee=self.callee,
+            changes=self._changes_beside(entry),
+        )
+
+    def _changes_beside(self, entry: Entry) -> Raw:
+        return self._changes.within(
+            self.stepper.environment.value_bytes_max - len(entry.value) - len(entry.shape)
         )
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
@@ -473,7 +503,8 @@ class StepCall:
         entry = self._stamped(self._entry("held", error=error))
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
         if self._unseen_result is not None:  # the result counts unless the body goes on from the cancellation
-            self._rules.add(replace(entry, has_result=True, **self._unseen_result._asdict()))
+            kept = replace(entry, has_result=True, **self._unseen_result._asdict())
+            self._rules.add(replace(kept, changes=self._changes_beside(kept)))
         elif self.kind == "step" and not unseen_turn:  # or the function would run again after later outcomes
             self._rules.add(entry)
         # Note the cancellation before giving up the earlier turn, so that no later call is stored without it.
@@ -637,30 +668,23 @@ class StepCall:
 
     async def _try(self, function: Function, step: RunningStep) -> Ran:
         stepper = self.stepper
-        snapshot = Snapshot(function.run, function.copies, stepper.environment.function)
-        ended_calls = stepper.activity.ended
-        if database := open_transaction(snapshot.arguments):
+        if database := open_transaction(partial(captured_values, function.run)):
             stepper.fail(
                 f"the step {self.name!r} is inside a transaction of {database}. A wait, a crash or an error "
                 "would roll back the step's work, and the step would not run again. Move the transaction "
                 "into the step's function"
             )
+        snapshot = self._snapshot = self._snapshot or Snapshot(function.run, stepper.globals)
         running = RunningFunction(self.name, self._started_ms)
         try:
             stepper.emitter.begin_try(step)
             stepper.session.slow_steps.begin_try(stepper.note, running)
-            ran = await self.branch.run(function, step)
+            return await self.branch.run(function, step)
         finally:
             stepper.session.slow_steps.end_try(stepper.note, running)
             stepper.emitter.end_try(step)
-        # The outcome is not stored, since a retry of the job would then miss the change without an error.
-        # After the end of another call, the change may be that of the body.
-        if stepper.activity.ended == ended_calls and (change := snapshot.change()):
-            stepper.fail(
-                f"in step {self.name!r}, {change}. Later passes do not run the step, and would miss that. "
-                "Return the new value and assign it in the body, or pass a copy"
-            )
-        return ran
+            has_other_ended = stepper.activity.ended != self._ended_calls
+            self._changes = snapshot.changes(may_be_by_threads=has_other_ended and self.branch.task is None)
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on

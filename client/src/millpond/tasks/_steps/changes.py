@@ -1,184 +1,316 @@
-"""Finds the arguments that a step's function has changed. A later pass does not run the function, so its body
-would miss the change.
+"""Finds what a step's function has changed in the objects that it gets or captures (rule J11).
 
-Before the function runs, a snapshot notes which parts each container, model and object has. It copies and
-encodes nothing, and calls no `__eq__` of the program.
+The changes are stored with the step's outcome, and `replaying` makes them again, since a later pass does not
+run the function. What cannot be stored becomes a placeholder there, whose use stops the job.
 
-It covers `self` and what a lambda or a function within the body captures, and the outer parts first. It
-misses changes within the objects of libraries, and beyond the first items of a long container. Of a Django
-model it covers only the primary key, since a replay reads the other fields from the database.
+An object with methods may be a client, so its new strings may be secrets, and are not stored. If the step is
+the object's own method, assigning one leaves no trace at all: a client renews its token by itself.
 
-Private fields and global objects may change: a replay does not reset them, so they are caches or connections.
-So may a copy to which the body has no reference.
+Global objects, context managers and private attributes are left alone. A replay does not reset them, so they
+are caches or connections.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
-import sysconfig
+import zlib
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
-from functools import lru_cache, partial
-from itertools import islice
-from types import BuiltinMethodType, FunctionType, MethodType
-from typing import Any, Final
+from collections.abc import Iterator
+from enum import Enum
+from functools import cached_property, partial
+from gc import get_referents
+from itertools import chain, takewhile
+from operator import is_
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from millpond.tasks._values.classes import field_names
+from msgspec import Raw, Struct
 
-PARTS_MAX: Final = 1000
-"""The most parts that a snapshot notes. Outer parts come first, and one container gets at most half of what
-is left. Of a container that has more, the length still counts.
-"""
+from millpond._jobs.call import NULL, encode
+from millpond.tasks._steps import contents
+from millpond.tasks._steps.contents import ATOMS, Form, Parts, form_of
+from millpond.tasks._values.classes import Unstorable
+from millpond.tasks._values.storing import stored_value
 
-LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
-"""The directories of the standard library and of installed packages."""
+Path: TypeAlias = tuple[int | str, ...]
+"""The position or name of an argument, and then the `label_of` each key that leads to a part of it."""
 
-_SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
-_NOT_LOADED: Final = object()
-"""Stands for a field that an ORM has not loaded. Loading it, or letting it expire, is no change."""
-_ONE_HOLDER: Final = 2
-"""What `sys.getrefcount` returns for an item of only one container."""
-_SELF: Final = -1
-"""Stands for `self` among the positions of arguments."""
+FUNCTION: Final = "()"
+"""Stands for the step's function among its arguments."""
+ABSENT: Final = object()
 
-
-def _public_fields(kind: type) -> Collection[str]:
-    if hasattr(kind, "refresh_from_db") and (key := getattr(getattr(kind, "_meta", None), "pk", None)):
-        return [key.attname]
-    return () if issubclass(kind, type) else [name for name in field_names(kind) if not name.startswith("_")]
+_WITH_ATTRIBUTES: Final = ("model", "record", "object")
+_OF_CLIENT: Final = "an object with methods may be a client, so its strings may be secrets"
+_BY_THREADS: Final = "another thread of the body may have made the change"
 
 
-_fields_of: Final[Callable[[type], Collection[str]]] = lru_cache(maxsize=1000)(_public_fields)
+class Part(Struct, frozen=True, omit_defaults=True):
+    """A new part of an object: a value, an object that the step was given, or why it is not stored."""
+
+    value: Raw = NULL
+    shape: Raw = NULL
+    path: Path = ()
+    lost: str = ""
 
 
-def _is_of_program(kind: type) -> bool:
-    """Whether the program defines a class that is neither an ORM's nor an exception."""
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None) or LIBRARIES[0]
-    bases = {base.__module__.partition(".")[0] for base in kind.__mro__}
-    is_plain = bases.isdisjoint(("millpond", "sqlalchemy")) and not issubclass(kind, type | BaseException)
-    return is_plain and not (file.startswith(LIBRARIES) or hasattr(kind, "__mapper__"))
+class Change(Struct, frozen=True, omit_defaults=True):
+    """How one object has changed."""
+
+    path: Path
+    argument: str
+    """The class of the argument at which the path begins."""
+    parts: list[Part] = []
+    keys: list[Part] = []
+    """The key of each part, and then the keys that were removed."""
+    marks: list[int] = []
+    """The `mark_of` what each key had before."""
+    kept: tuple[int, int, int] | None = None
+    """For a sequence: its earlier length, and how many items stay before and after the `parts`."""
+    lost: str = ""
+    """Why nothing is stored about the object and its parts, if so."""
 
 
-_is_own_class: Final[Callable[[type], bool]] = lru_cache(maxsize=1000)(_is_of_program)
+class StoredChanges(NamedTuple):
+    whole: Raw = NULL
+    summary: Raw = NULL
+    """It only names the changed arguments."""
+
+    def within(self, bytes_max: int) -> Raw:
+        return self.whole if len(self.whole) <= bytes_max else self.summary
 
 
-def copies_among(args: tuple[object, ...], kwargs: dict[str, object]) -> list[int | str]:
-    """Return the positions and names of the arguments to which only these two containers refer."""
-    positions: list[int | str] = [at for at in range(len(args)) if sys.getrefcount(args[at]) == _ONE_HOLDER]
-    return positions + [name for name in kwargs if sys.getrefcount(kwargs[name]) == _ONE_HOLDER]
+class Globals:
+    """Knows the objects that a program's variables hold, which outlive a pass."""
 
+    def __init__(self, body: Any) -> None:
+        self._body = inspect.unwrap(body)
 
-class Snapshot:
-    """The arguments of a call, before it runs."""
-
-    def __init__(self, call: partial[Any], copies: Collection[int | str], body: Any) -> None:
-        """`body` is the task's function."""
-        self._body = body
-        self._function = call.func
-        self._containers: list[tuple[int | str, object, int, list[object]]] = []
-        """Each with the position or name of its argument, its length, and its first parts."""
-        self.arguments: dict[int | str, object] = dict(enumerate(call.args))
-        self.arguments.update(call.keywords.items())
-        if type(call.func) is not FunctionType:  # which has no parts
-            self.arguments[_SELF] = getattr(call.func, "__self__", call.func)
-        elif call.func.__name__ == "<lambda>" or _is_within(call.func, body):
-            self.arguments.update(_captured_by(call.func).items())
-        to_visit = deque((name, value, name in copies) for name, value in self.arguments.items())
-        seen: set[int] = set()
-        parts_left = PARTS_MAX
+    @cached_property
+    def near(self) -> dict[int, object]:
+        """By their ids: the variables of the task's module, and what the task's function captures."""
+        captured: dict[int, object] = {}
+        to_visit = [self._body]
         while to_visit:
-            argument, value, is_copy = to_visit.popleft()
-            if type(value) in _SCALARS or id(value) in seen:
-                continue
-            seen.add(id(value))
-            length, parts = _contents(value, parts_left // 2)
-            parts_left -= len(parts)
-            if not is_copy:
-                self._containers.append((argument, value, length, parts))
-            to_visit += [  # `parts` is a second holder
-                (argument, parts[at], False)
-                if not is_copy or sys.getrefcount(parts[at]) > _ONE_HOLDER + 1
-                else (argument, parts[at], True)
-                for at in range(len(parts))
-                if type(parts[at]) not in _SCALARS
-            ]
+            for cell in contents.captured_by(to_visit.pop()).values():
+                if id(cell) not in captured:
+                    held = list(get_referents(cell))
+                    captured |= {id(it): it for it in (cell, *held)}
+                    to_visit += held
+        return captured | {id(it): it for it in list(getattr(self._body, "__globals__", {}).values())}
 
-    def change(self) -> str | None:
-        """Describe a change since the snapshot, if there is one."""
-        for argument, value, length, parts in self._containers:
-            length_now, parts_now = _contents(value, len(parts))
-            if length_now == length and all(map(_is_same, parts, parts_now)):
-                continue
-            root = self.arguments[argument]
-            if not any(each is value or each is root for each in _outliving_pass(self._body, self._function)):
-                function = getattr(self._function, "__qualname__", type(self._function).__qualname__)
-                return f"{function} has changed its argument {_name_of(argument, self._function)!r}"
-        return None
+    @cached_property
+    def all(self) -> dict[int, object]:
+        """The same for all modules, with the attributes and the cached results of the near variables."""
+        holders = [*self.near.values(), *sys.modules.copy().values()]
+        values = list(chain.from_iterable(contents.attributes_of(it).values() for it in holders))
+        caches = get_referents(*(it for it in (*holders, *values) if hasattr(type(it), "cache_info")))
+        values += [*caches, *get_referents(*(it for it in caches if type(it) is dict))]
+        return self.near | dict(zip(map(id, values), values, strict=True))
 
 
-def _is_within(function: FunctionType, body: object) -> bool:
-    return bool(function.__closure__) and function.__qualname__.startswith(
-        f"{getattr(body, '__qualname__', '')}."
+class Node(NamedTuple):
+    """An object, and its parts before the function runs."""
+
+    value: Any
+    form: Form
+    parts: Parts
+    parent: Node | None
+    key: Any
+    hides_strings: bool
+    is_of_client: bool
+    """Whether it is, or belongs to, the object whose own method the step is."""
+    digest: bytes
+
+    @property
+    def may_hold_token(self) -> bool:
+        return self.is_of_client and self.form != "sequence"
+
+    @property
+    def line(self) -> list[Node]:
+        """The nodes from its argument down to itself."""
+        line = [self]
+        while (parent := line[-1].parent) is not None:
+            line.append(parent)
+        return line[::-1]
+
+    @property
+    def path(self) -> Path:
+        return tuple(label_of(node.key) for node in self.line)
+
+
+def arguments_of(call: partial[Any]) -> dict[int | str, object]:
+    return dict(chain(enumerate(call.args), call.keywords.items(), [(FUNCTION, call.func)]))
+
+
+def label_of(key: object) -> int | str:
+    return key if type(key) is int or (type(key) is str and key.isprintable()) else repr(key)
+
+
+def mark_of(part: object) -> int:
+    """Return a number by which a replay knows a part. It is too short to give a secret away."""
+    if part is ABSENT:
+        return 0
+    text = str(part) if issubclass(type(part), ATOMS) else type(part).__name__
+    return 1 + zlib.crc32(text.encode(errors="replace")) % 0xFFFF
+
+
+def is_same(before: object, after: object) -> bool:
+    return before is after or (
+        type(before) is type(after) and issubclass(type(after), ATOMS) and before == after
     )
 
 
-def _captured_by(function: Any) -> dict[str, object]:
-    captured = {}
-    for at, cell in enumerate(getattr(function, "__closure__", None) or ()):
-        with suppress(ValueError):  # the variable is not assigned yet
-            captured[function.__code__.co_freevars[at]] = cell.cell_contents
-    return captured
+def nodes_of(arguments: dict[int | str, object], known: Globals) -> dict[int, Node]:
+    """Return the objects that can be reached from these arguments, by their ids, the outer ones first."""
+    nodes: dict[int, Node] = {}
+    to_visit = deque[tuple[Node | None, Any]]([(None, arguments.items())])
+    while to_visit:
+        parent, items = to_visit.popleft()
+        for key, value in items:
+            form = form_of(type(value))
+            if form is None or id(value) in nodes or (form == "function" and not value.__closure__):
+                continue
+            if id(value) not in known.near:
+                node = nodes[id(value)] = _node(value, form, parent, key)
+                to_visit.append((node, _inspected_parts(node)))
+    return nodes
 
 
-def _outliving_pass(body: Any, function: object) -> Iterator[object]:
-    """Yield what the body captures, the global objects of both functions, the same for the functions among
-    those, and then the parts of all of them.
-    """
-    values: list[Any] = [inspect.unwrap(body), *getattr(function, "__globals__", {}).values()]
-    seen: set[int] = set()
-    for value in values:  # which grows
-        yield value
-        if type(value) is FunctionType and id(value) not in seen:
-            values += _captured_by(value).values()
-            values += [] if id(value.__globals__) in seen else list(value.__globals__.values())
-            seen |= {id(value), id(value.__globals__)}
-    for value in values:
-        if type(value) in (BuiltinMethodType, MethodType):
-            yield value.__self__
-        with suppress(AttributeError):  # `vars` would load a lazy proxy
-            yield from list(object.__getattribute__(value, "__dict__").values())
-        yield from _contents(value, PARTS_MAX)[1]
+def _node(value: object, form: Form, parent: Node | None, key: object) -> Node:
+    if parent is None:
+        is_own = key == FUNCTION
+    else:
+        is_own = parent.form == "method" and parent.parent is None and parent.key == FUNCTION
+    hides_strings = form == "object" or (is_own and form == "model")
+    is_of_client = is_own and form == "object"
+    if parent is not None:
+        hides_strings |= parent.hides_strings
+        is_of_client |= parent.is_of_client
+    digest = contents.digest_of_cells(value, form) if form in ("array", "frame") else b""
+    return Node(value, form, contents.read(value, form), parent, key, hides_strings, is_of_client, digest)
 
 
-def _contents(value: Any, count: int) -> tuple[int, list[object]]:
-    """Return the length of a container or a model, and up to `count` of its parts. Others have none."""
-    if issubclass(type(value), dict):  # another thread may change it, so each half is read in one call
-        keys = list(islice(dict.keys(value), count // 2))
-        return dict.__len__(value), keys + list(islice(dict.values(value), count // 2))
-    for kind in (list, tuple, set, deque):
-        if issubclass(type(value), kind):  # a subclass may compute its items
-            return kind.__len__(value), list(islice(kind.__iter__(value), count))
-    names = list(islice(_fields_of(type(value)), count))
-    if not names and _is_own_class(type(value)):
-        names = [name for name in islice(getattr(value, "__dict__", ()), count) if not name.startswith("_")]
-    if names and (state := getattr(value, "__dict__", None)):  # reading an attribute may query a database
-        return 0, [state.get(name, _NOT_LOADED) for name in names]
-    return 0, [getattr(value, name, None) for name in names]
+def _inspected_parts(node: Node) -> Any:
+    if isinstance(node.parts, list):
+        return enumerate(node.parts)
+    if node.form in _WITH_ATTRIBUTES:
+        return [item for item in node.parts.items() if not contents.is_private(item[0])]
+    return () if node.digest else node.parts.items()
 
 
-def _is_same(before: object, after: object) -> bool:
-    if before is _NOT_LOADED or after is _NOT_LOADED:
-        return True
-    return before is after or (type(before) in _SCALARS and type(after) is type(before) and before == after)
+class Snapshot:
+    """The arguments of a call, before its function runs."""
+
+    def __init__(self, call: partial[Any], known: Globals) -> None:
+        self._known = known
+        self._arguments = arguments_of(call)
+        self._nodes = nodes_of(self._arguments, known)
+
+    def changes(self, *, may_be_by_threads: bool) -> StoredChanges:
+        """Return what has changed since. `may_be_by_threads`: other threads of the body have gone on."""
+        found = [(node, now) for node in self._nodes.values() if (now := _parts_if_changed(node)) is not None]
+        if not found:
+            return StoredChanges()
+        changes = [
+            (node, change)
+            for node, now in found
+            if not any(id(it.value) in self._known.all for it in node.line)
+            and (change := self._change(node, now, _BY_THREADS if may_be_by_threads else ""))
+        ]
+        # Half of a renewal, such as the expiry without its token, would break the client.
+        is_renewal = any(node.may_hold_token and _has_loss(change) for node, change in changes)
+        kept = [change for node, change in changes if not (is_renewal and node.may_hold_token)]
+        if not kept:
+            return StoredChanges()
+        arguments = {it.path[:1]: it.argument for node, it in changes if not node.is_of_client}
+        summary = [Change(path, name, lost="the changes are too large") for path, name in arguments.items()]
+        return StoredChanges(Raw(encode(kept)), Raw(encode(summary)))
+
+    def _change(self, node: Node, now: Any, doubt: str) -> Change | None:
+        place = partial(Change, node.path, type(node.line[0].value).__name__)
+        if node.form == "frame":
+            return place(lost="a data frame has no JSON form")
+        if node.form == "array":
+            return place([_value_part(node.value, doubt)], [_value_part("")], [mark_of(node.value)])
+        before = node.parts
+        if isinstance(before, list):
+            head = _common_length(before, now)
+            tail = _common_length(before[head:][::-1], now[head:][::-1])
+            parts = [self._part(it, node, doubt) for it in now[head : len(now) - tail]]
+            return place(parts, kept=(len(before), head, tail)) if parts or len(now) < len(before) else None
+
+        removed = [key for key in before if key not in now]
+        keys = [key for key, part in now.items() if not is_same(before.get(key, ABSENT), part)]
+        if node.form in _WITH_ATTRIBUTES:
+            if node.is_of_client and any(map(contents.is_private, keys)):
+                return place(lost=_OF_CLIENT)
+            removed, keys = ([name for name in it if _counts(node, name, now)] for it in (removed, keys))
+        elif node.form == "dict" and list(now) != [key for key in before | now if key in now]:
+            removed, keys = list(before), list(now)  # their order has changed
+        stored_keys = [_value_part(key) for key in keys + removed]
+        if any(key.lost for key in stored_keys):
+            return place(lost="a key has no JSON form")
+        marks = [mark_of(before.get(key, ABSENT)) for key in keys + removed]
+        return (
+            place([self._part(now[key], node, doubt) for key in keys], stored_keys, marks) if marks else None
+        )
+
+    def _part(self, value: object, holder: Node, doubt: str) -> Part:
+        if doubt:
+            return Part(lost=doubt)
+        if (node := self._nodes.get(id(value))) is not None:
+            return Part(path=node.path)
+        if holder.hides_strings and any(_strings_in(value, self._known)):
+            names = [name for name, argument in self._arguments.items() if argument is value]
+            return Part(path=(names[0],)) if names else Part(lost=_OF_CLIENT)
+        return _value_part(value)
 
 
-def _name_of(argument: int | str, function: Callable[..., Any]) -> str:
-    if isinstance(argument, str):
-        return argument
-    if argument == _SELF:
-        return "self"
-    with suppress(TypeError, ValueError):  # a function may have no signature
-        return list(inspect.signature(function).bind_partial(*range(argument + 1)).arguments)[-1]
-    return f"number {argument + 1}"
+def _parts_if_changed(node: Node) -> Any:
+    """Return an object's parts now, or None if they are the very same."""
+    if node.digest:
+        return None if contents.digest_of_cells(node.value, node.form) == node.digest else {}
+    before: Any = node.parts
+    now: Any = contents.read(node.value, node.form)
+    is_unchanged = len(before) == len(now) and all(map(is_, before, now))
+    if is_unchanged and isinstance(now, dict):
+        is_unchanged = all(map(is_, before.values(), now.values()))
+    return None if is_unchanged else now
+
+
+def _counts(node: Node, name: str, now: dict[str, Any]) -> bool:
+    """Whether a change of an attribute is more than the filling or emptying of a cache."""
+    is_loaded_or_dropped = (name in now) != (name in node.parts)
+    return not (
+        contents.is_private(name) or (is_loaded_or_dropped and contents.is_computed(type(node.value), name))
+    )
+
+
+def _common_length(before: list[object], now: list[object]) -> int:
+    return sum(takewhile(bool, map(is_same, before, now)))
+
+
+def _strings_in(value: object, known: Globals) -> Iterator[bool]:
+    nodes = nodes_of({0: value}, known).values()
+    parts = (
+        it.parts if isinstance(it.parts, list) or it.form == "set" else it.parts.values() for it in nodes
+    )
+    for part in chain([value], *parts):
+        yield issubclass(type(part), str | bytes | frozenset) and not issubclass(type(part), Enum)
+
+
+def _value_part(value: object, doubt: str = "") -> Part:
+    try:
+        return Part(lost=doubt) if doubt else Part(*stored_value(value))
+    except Unstorable as error:
+        return Part(lost=str(error))
+
+
+def _has_loss(change: Change) -> bool:
+    return bool(change.lost) or any(part.lost for part in change.parts)
+
+
+def captured_values(call: partial[Any]) -> list[object]:
+    """Return a call's arguments, the object whose method it calls, and the variables that it captures."""
+    cells = contents.captured_by(call.func).values()
+    return [*arguments_of(call).values(), getattr(call.func, "__self__", None), *get_referents(*cells)]

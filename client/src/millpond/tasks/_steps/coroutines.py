@@ -26,7 +26,6 @@ from millpond.tasks._rules.passes import Overtaken
 from millpond.tasks._steps import branches
 from millpond.tasks._steps.call import CATCH_UP_POLL_SECONDS, Function, Others, Ran, step_timeout
 from millpond.tasks._steps.expiries import Expiries
-from millpond.tasks._steps.permits import LEND_SECONDS, Loans, contended_by
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper
 from millpond.tasks._steps.suspension import Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
@@ -41,6 +40,8 @@ CANCEL_SLACK_SECONDS: Final = 10.0
 """A later pass waits for a stored cancellation twice as long as the first pass did, and this much more."""
 LIBRARY_SPREAD_FACTOR: Final = 5
 """A failure gets this many times as long to cancel a call in `as_one_branch`, through a library's tasks."""
+LOCK_SECONDS: Final = 0.25
+"""How long busy branches hide one that waits at a lock. They may only be the tasks of a library."""
 POLL_SECONDS: Final = 0.05
 
 StepHook = Callable[[], AbstractContextManager[object]]
@@ -60,8 +61,6 @@ class OnLoop:
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.line = asyncio.Lock()
         """Held by the new call that waits for stored ones."""
-        self.contended: set[asyncio.Semaphore] = set()
-        """The semaphores whose permits such calls lend."""
         self.callers: set[asyncio.Task[Any]] = set()
         """The asyncio tasks that are running the coroutine of a step's function."""
 
@@ -120,7 +119,6 @@ class TaskBranch:
     """One call in the current asyncio task."""
 
     item = None
-    _loans: Loans
 
     def __init__(self, job: object, stepper: Stepper, hooks: Sequence[StepHook]) -> None:
         task = asyncio.current_task()
@@ -281,15 +279,9 @@ class TaskBranch:
 
     @asynccontextmanager
     async def in_line(self) -> AsyncIterator[None]:
-        self._loans = Loans()
-        try:
-            self._loans.lend(self._on_loop.contended)
-            with self._stepper.holding_call():
-                async with self._on_loop.line:
-                    yield
-        finally:
-            with self._stepper.activity.waiting():
-                await self._loans.take_back()
+        with self._stepper.holding_call():
+            async with self._on_loop.line:
+                yield
 
     async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
         await asyncio.sleep(CATCH_UP_POLL_SECONDS)
@@ -298,10 +290,9 @@ class TaskBranch:
         if stepper.activity.active > stepper.path.held_calls or skipped.name in stepper.rules.called:
             return "busy"
         busy = await branches.busy_branches(self._on_loop.job, stepper.environment.package)
-        if busy.any is not None and (busy.beside_locks is None or quiet_s > LEND_SECONDS):
-            self._on_loop.contended |= contended_by(self._on_loop.job)
-        if self._loans.lend(self._on_loop.contended) or busy.beside_locks is not None:
-            return "busy"
+        if busy.beside_locks is not None:
+            is_at_lock = quiet_s > LOCK_SECONDS and branches.has_branch_at_lock(self._on_loop.job)
+            return "at locks" if is_at_lock else "busy"
         return "idle" if busy.any is None else "at locks"
 
     # --- timeouts of the event loop ---------------------------------------------------------------------

@@ -1,49 +1,98 @@
-"""Keeps a body from sending a job or a message again in each pass (rule J11).
+"""Notes what a body sends outside steps, so that no pass repeats it (rule J11).
 
-A send outside steps that has no ID fails the job, once another pass would repeat it. One with an ID is noted
-in the history when the pass ends, because a wait can outlast the other job's `keep`, and so the ID. A retry
-from a step drops the notes that follow that step.
+A send without an ID is known by its target, its arguments and its place among equal sends. Once the job has
+steps, the ID that it gets is stored before it is sent, so a repeat after a crash changes nothing. Until then
+the job may be a plain one, and its sends are only noted in memory.
+
+A send with an ID is noted when the pass ends, because a wait can outlast the other job's `keep`, and so the
+ID. A retry from a step drops the notes of both kinds that follow that step.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Final
+import threading
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec import Raw, json
+from msgspec import Raw, Struct, json
 
 from millpond._jobs.call import encode
-from millpond._jobs.history import SENT, Entry, JobHistory, digest_of
+from millpond._jobs.history import SENDS, SENT, Entry, JobHistory, digest_of
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.wire.errors import InvalidRequest
 
 if TYPE_CHECKING:
+    from millpond.tasks._rules.passes import Pass
     from millpond.tasks.session import Work
 
+EARLY_BYTES_MAX: Final = 16 << 20
+"""The most memory for the sends before a job's first step. A replay stops before it repeats a later one."""
+_NOTE_BYTES: Final = 400
+"""About what a note takes in memory, without its arguments."""
 _REASON_CHARACTERS_MAX: Final = 400
 _NOTES_PER_ENTRY: Final = 250
 """So many fit a chunk even with the longest IDs and reasons."""
 
+_NamedNote = tuple[str, str, bool | None]
+"""The digest of a send with an ID, then its job and `is_new`, or the reason for its rejection and None."""
 
-_Note = tuple[str, str, bool | None]
-"""The digest of a send, then its job and `is_new`, or the reason for its rejection and None."""
+
+class Content(NamedTuple):
+    """What a send without an ID sends."""
+
+    target: str
+    """The task or the channel, in words for an error."""
+    size_bytes: int
+    digests: Callable[[], Sequence[str]]
+    """Returns its digest, and those under earlier names of its task. A plain job never pays for that."""
+
+
+class Note(Struct, omit_defaults=True):
+    """What is stored about a send without an ID. A later note with the same `id` replaces it."""
+
+    id: str
+    """The ID that it has got: of its job or batch, or the key of its message."""
+    at_ms: int
+    target: str
+    position: int = 0
+    """The turn of the latest outcome of its branch."""
+    digest: str = ""
+    is_repeatable: bool = False
+    """Whether it was stored before the send, which then goes through an owner that recognizes a repeat."""
+    answer: tuple[str, bool | None] | None = None
+    """As in `_NamedNote`. None: the send may not have taken effect."""
+
+
+_decode_notes: Final = json.Decoder(list[Note]).decode
 
 
 class Once:
-    """One send of a job or a message. Without arguments, it stands for a send that is not noted."""
+    """One send of a job, a batch or a message. Without arguments, it stands for a send that is not noted."""
 
     def __init__(
-        self, earlier: Enqueued | None = None, digest: str = "", notes: list[_Note] | None = None
+        self,
+        answer: tuple[str, bool | None] | None = None,
+        keep: Callable[[str, bool | None], None] = lambda _job, _is_new: None,
     ) -> None:
-        self.earlier = earlier
+        """`answer`: that of an earlier pass. Raises InvalidRequest if that was a rejection."""
+        self.earlier: Enqueued | None = None
         """The answer that an earlier pass has got. If there is one, the caller sends nothing."""
-        self._digest = digest
-        self._notes = notes
-
-    def note(self, job: str, is_new: bool | None) -> None:
-        """Note the answer. Call it only once the send has taken effect."""
-        if self._notes is not None:
-            self._notes.append((self._digest, job, is_new))
+        if answer is not None:
+            job, is_new = answer
+            if is_new is None:
+                raise InvalidRequest(reason=job)
+            self.earlier = Enqueued(job, is_new)
+        self.note = keep
+        """Notes the answer. Call it only once the send has taken effect."""
+        self.note_at_pause = keep
+        """Notes an answer that only counts if the pass goes on to a wait."""
+        self.id = ""
+        """For a send without an ID: the one that it has in every pass, with the time `at_ms`."""
+        self.at_ms = 0
+        self.is_repeatable = False
+        """As in `Note`."""
 
     async def send(self, work: Work[Enqueued], jobs: Jobs) -> Enqueued:
         """Run the work unless an earlier pass has, and note its answer or its rejection."""
@@ -54,55 +103,151 @@ class Once:
         except InvalidRequest as error:
             self.note(error.reason[:_REASON_CHARACTERS_MAX], None)
             raise
+        if self.id and answer.id == self.id:  # only an earlier pass can have sent it
+            answer = answer._replace(is_new=True)
         self.note(*answer)
         return answer
 
 
 class Sends:
-    """What one pass has sent outside steps."""
+    """What one pass has sent outside steps. It can be used in any thread."""
 
     def __init__(self) -> None:
-        self.unnamed = ""
-        """Describes the first send without an ID."""
-        self.prepared: set[str] = set()
-        """The IDs that this pass has generated for prepared jobs. Another pass would generate others."""
-        self._counts = Counter[str]()
-        self._earlier: dict[str, tuple[str, bool | None]] | None = None
-        self._new = defaultdict[str, list[_Note]](list)
+        self._lock = threading.RLock()
+        self.rules: Pass | None = None
+        """Set once the job is known to have steps."""
+        self.prepared: dict[str, Note] = {}
+        """The notes of the jobs that the body has prepared, by their IDs."""
+        self._early: list[tuple[Note, Content]] = []
+        self._early_bytes = 0
+        self._unnoted_targets: set[str] = set()
+        """The targets of the sends beyond `EARLY_BYTES_MAX`."""
+        self._stored_ids: set[str] = set()
+        self._unclaimed: dict[str, deque[Note]] = {}
+        """By their digests: the notes of earlier passes that no send of this pass has matched."""
+        self._unclaimed_at = Counter[tuple[str, int]]()
+        """How many of those have a target and a position."""
+        self._at_pause: list[Callable[[], None]] = []
+        self._indexes: dict[str, int] = {}
+        """For each name of entries: the index of the next one."""
+        self._named_counts = Counter[str]()
+        self._named_earlier: dict[str, tuple[str, bool | None]] | None = None
+        self._named = defaultdict[str, list[_NamedNote]](list)
 
-    def once(self, what: tuple[str, ...], history: JobHistory | None, turn: int) -> Once:
+    # --- sends without an ID ----------------------------------------------------------------------------
+
+    def begin_steps(self, rules: Pass) -> None:
+        """Read the notes of earlier passes, and let the next write store those so far."""
+        if self.rules is not None:
+            return
+        with self._lock:
+            if self.rules is not None:
+                return
+            stored = (note for value in _values(rules.history, SENDS) for note in _decode_notes(value))
+            for note in {note.id: note for note in stored}.values():
+                self._stored_ids.add(note.id)
+                self._unclaimed.setdefault(note.digest, deque()).append(note)
+                self._unclaimed_at[note.target, note.position] += 1
+            for note, content in self._early:
+                note.digest = content.digests()[0]
+            # No send matches a note without a digest.
+            notes = [note for note, _ in self._early] + [Note(it, 0, it) for it in self._unnoted_targets]
+            self._early = []
+            self._store(rules, notes, 0)
+            self.rules = rules
+
+    def claim(self, content: Content, new_id: str, now_ms: int, position: int) -> Note:
+        """Return the note of an earlier pass for this send, or else a new one."""
+        note = Note(new_id, now_ms, content.target, position)
+        with self._lock:
+            if self.rules is None:
+                self._early_bytes += content.size_bytes + _NOTE_BYTES
+                if self._early_bytes <= EARLY_BYTES_MAX:
+                    self._early.append((note, content))
+                else:
+                    self._unnoted_targets.add(content.target)
+                return note
+            digests = content.digests()
+            for digest in digests:
+                if equal := self._unclaimed.get(digest):
+                    earlier = equal.popleft()
+                    self._unclaimed_at[earlier.target, earlier.position] -= 1
+                    return earlier
+        note.digest = digests[0]
+        return note
+
+    def keep_prepared(self, note: Note) -> None:
+        """Give a prepared job the same ID in later passes, whenever it is sent."""
+        if self.rules is not None or self._early_bytes <= EARLY_BYTES_MAX:
+            self.prepared[note.id] = note
+        if self.is_new(note):
+            self.store(note)
+
+    def is_new(self, note: Note) -> bool:
+        return note.id not in self._stored_ids
+
+    def may_replace_stored(self, note: Note) -> bool:
+        """Whether an earlier pass has sent something else to the same target at the same place."""
+        return self._unclaimed_at[note.target, note.position] > 0
+
+    def store(self, note: Note) -> None:
+        """Let the next write store a note, if the job has steps."""
+        with self._lock:
+            if self.rules is not None and note.digest:
+                self._store(self.rules, [note], note.position)
+
+    def _store(self, rules: Pass, notes: list[Note], position: int) -> None:
+        name = f"{SENDS}{position}"
+        for at in range(0, len(notes), _NOTES_PER_ENTRY):
+            index = self._indexes.get(name) or max(rules.history.calls.get(name, ()), default=-1) + 1
+            self._indexes[name] = index + 1
+            value = Raw(encode(notes[at : at + _NOTES_PER_ENTRY]))
+            rules.pending.append(Entry(name, "calls", 0, value=value, index=index))
+
+    def once_for(self, note: Note) -> Once:
+        """Return the send of a note. Raises InvalidRequest if an earlier pass has got that."""
+
+        def keep(job: str, is_new: bool | None) -> None:
+            note.answer = job, is_new
+            self.store(note)
+
+        once = Once(None if self.rules is None else note.answer, keep)  # a plain job may send it again
+        once.note_at_pause = lambda *answer: self._at_pause.append(partial(keep, *answer))
+        once.id = note.id
+        once.at_ms = note.at_ms
+        once.is_repeatable = note.is_repeatable
+        return once
+
+    # --- sends with an ID -------------------------------------------------------------------------------
+
+    def named(self, what: tuple[str, ...], history: JobHistory | None, turn: int) -> Once:
         """Begin the send that `what` identifies. `turn` is that of the body's latest outcome. Raises
         InvalidRequest if an earlier pass has got that.
         """
-        if self._earlier is None:
-            calls = [] if history is None else list(history.calls.items())
-            stored = (value for name, values in calls if name.startswith(SENT) for value in values.values())
-            self._earlier = {
+        if self._named_earlier is None:
+            stored = [] if history is None else _values(history, SENT)
+            self._named_earlier = {
                 digest: (job, new) for value in stored for digest, job, new in json.decode(value)
             }
         key = digest_of(*what)
-        self._counts[key] += 1  # a loop may debounce the same ID again
-        digest = digest_of(key, self._counts[key])[:16]
-        if digest not in self._earlier:
-            return Once(None, digest, self._new[f"{SENT}{turn}"])
-        job, is_new = self._earlier[digest]
-        if is_new is None:
-            raise InvalidRequest(reason=job)
-        return Once(Enqueued(job, is_new))
+        self._named_counts[key] += 1  # a loop may debounce the same ID again
+        digest = digest_of(key, self._named_counts[key])[:16]
+        notes = self._named[f"{SENT}{turn}"]
+        return Once(self._named_earlier.get(digest), lambda job, is_new: notes.append((digest, job, is_new)))
 
-    def entries(self, history: JobHistory) -> list[Entry]:
-        """Return the entries that note the sends of this pass."""
-        return [
+    def store_rest(self, rules: Pass) -> None:
+        """At a pause: let the last write store the notes that have waited for one."""
+        for keep in list(self._at_pause):
+            keep()
+        rules.pending += [
             Entry(name, "calls", 0, value=Raw(encode(notes[at : at + _NOTES_PER_ENTRY])), index=index)
-            for name, notes in list(self._new.items())
+            for name, notes in list(self._named.items())
             for index, at in enumerate(
-                range(0, len(notes), _NOTES_PER_ENTRY), len(history.calls.get(name, ()))
+                range(0, len(notes), _NOTES_PER_ENTRY), len(rules.history.calls.get(name, ()))
             )
         ]
 
-    def error(self) -> InvalidRequest:
-        return InvalidRequest(
-            reason=f"the body {self.unnamed} outside a step, so each pass would do that again. Do it in a "
-            "step, or pass an ID that is the same in each pass: using(id=…), or idempotency_key="
-            " for a message"
-        )
+
+def _values(history: JobHistory, prefix: str) -> list[Raw]:
+    calls = list(history.calls.items())
+    return [value for name, values in calls if name.startswith(prefix) for value in values.values()]

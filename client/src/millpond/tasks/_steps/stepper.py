@@ -28,6 +28,7 @@ from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks._rules.running_steps import running_key
 from millpond.tasks._steps import paths
 from millpond.tasks._steps.activity import Activity
+from millpond.tasks._steps.changes import Globals
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.errors import Doubt
 from millpond.tasks._steps.failures import Failures
@@ -144,6 +145,9 @@ class Stepper:
         self.session = session
         self.environment = environment
         self.activity = Activity()
+        self.globals = Globals(environment.function)
+        self.replayed: dict[int, tuple[object, Any]] = {}
+        """By their ids: the objects that this pass has changed for stored steps, with the parts they got."""
         self.failures = Failures(self.rules, self.call.task, environment.body_thread)
         self._undoing: Undoing | None = None
         self.emitter = Emitter(self)
@@ -155,6 +159,8 @@ class Stepper:
         """Why the pass has ended early, if it has."""
         self.is_over = False
         """Whether the body has ended. Branches that it has left behind begin no step."""
+        self.has_returned = False
+        """Whether the body has ended with the job's result."""
         self.has_news = False
         """Whether a step or a wait has begun or ended for the first time in this pass."""
         self.has_advanced = False
@@ -175,7 +181,7 @@ class Stepper:
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
-        """Held by a thread while it makes the end of a wait that wait's outcome."""
+        """Held by a thread while it settles the end of a wait, or repeats a step's changes."""
         self._backend_lock = session.new_lock()
         """Held while a rule runs, since the rules of a pass must not run side by side."""
         self._order: Order | None = None
@@ -269,8 +275,6 @@ class Stepper:
     @property
     def must_give_way(self) -> bool:
         """Whether the pass is to end before the next function, so that another pass runs that."""
-        if self.environment.sends.unnamed:  # another pass would fail the job
-            return False
         return self.environment.is_worker_stopping() or self._needs_new_message
 
     def skipped(self, position: int) -> Entry | None:
@@ -434,11 +438,9 @@ class Stepper:
         if self.stop is None:
             self.stop = self._stop_for_other_class()
         stop = self.stop
+        self.has_returned = stop is None and error is None
         if stop is not None and stop.kind == "snooze" and stop.is_orderly and stop.next_run is None:
-            sends = self.environment.sends
-            self.rules.pending += sends.entries(self.rules.history)
-            if sends.unnamed:
-                self.stop = Stop("fail", sends.error())
+            self.environment.sends.store_rest(self.rules)
 
     def _decide_end(self, error: BaseException | None) -> None:
         is_paused = self.stop is not None and self.stop.is_orderly and self.stop.next_run is None
