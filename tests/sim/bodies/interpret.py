@@ -97,7 +97,7 @@ class Interpreter:
             await self.call(Node(kind, name), view, ("call", "acall"), self.outside.child(1))
 
     async def _send_before(self, node, view):
-        """Only a branch that has seen an outcome sends, since a crash before the first step repeats a send."""
+        """A branch sends only after an outcome, since a crash before the first step repeats a send."""
         method = (self.body.sends or {}).get(node.name)
         if method is not None and view:
             await self.outside.send(node.name, method)
