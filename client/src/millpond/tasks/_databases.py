@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import Context
 from functools import cache
 from typing import Any
@@ -86,7 +87,8 @@ def _check_asgiref(asgiref: Any) -> None:
     def is_found() -> bool:
         return asgiref.async_to_sync(find)() is threading.current_thread()
 
-    with ThreadPoolExecutor(1) as pool:  # `async_to_sync` rejects a thread that runs an event loop
+    # `async_to_sync` rejects a thread that runs an event loop. Under gevent, or at exit, there is no other.
+    with suppress(RuntimeError), ThreadPoolExecutor(1) as pool:
         if not pool.submit(Context().run, is_found).result():
             raise _unsupported("asgiref", "AsyncToSync.executors.current")
 
