@@ -641,7 +641,7 @@ class Connection:
                         self.watch.address is None
                         and self.watch.search.tried.get(address) is Unreached.OTHER_CLUSTER
                     ):
-                        tried[address] = Unreached.OTHER_CLUSTER  # an old broker would not refuse the call
+                        tried[address] = Unreached.OTHER_CLUSTER  # it gets no calls of this cluster
                         continue
                     link, seconds = self.link(address), min(self.left_s(deadline), attempt_s * stretch)
                     try:
