@@ -125,6 +125,10 @@ def test_a_new_call_at_a_semaphore_goes_on_once_the_stored_call_is_reached():
     assert not report_of(7400171).broken
 
 
+def test_an_added_wait_does_not_hide_the_timer_beside_a_removed_step():
+    assert not report_of(1147, is_calm=False).broken
+
+
 @pytest.mark.parametrize("seed", [332, 1215, 1244])
 def test_a_cancelled_function_that_has_returned_doubles_no_output(seed):
     assert not report_of(seed, is_calm=True).broken

@@ -9,7 +9,6 @@ from contextlib import closing
 import pytest
 
 from millpond._jobs.owner.machine import checks_for
-from millpond.errors import InvalidConfig
 from millpond.tasks import App, Deadlock, JobFailed, JobFilter, TaskAdmin, current
 from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
@@ -443,16 +442,25 @@ def test_the_fixture_reports_a_wait_for_a_later_job_too(millpond_tasks):
 # --- a limit of 1 ---------------------------------------------------------------------------------------
 
 
-def test_a_job_fails_instead_of_releasing_its_lock_for_a_wait(world):
-    @world.app.task(limit=(1, "{account}"))
-    def withdraw(account: str) -> None:
-        current().wait("approved")
+def test_a_job_keeps_its_lock_while_it_waits(world):
+    ran = []
 
-    job = withdraw.enqueue("ann")
+    @world.app.task(limit=(1, "{account}"), retries=0)
+    def withdraw(account: str, number: int) -> None:
+        current().step("read", ran.append, ("read", number))
+        if number == 1:
+            current().wait("approved")
+        current().step("write", ran.append, ("write", number))
+
+    first = withdraw.enqueue("ann", 1)
     world.start()
-    with pytest.raises(JobFailed, match="order=") as failed:
-        job.result(WAIT)
-    assert failed.value.type == InvalidConfig.__name__
+    world.until(lambda: first.info().waits_for == "signal")
+    second = withdraw.enqueue("ann", 2)
+    withdraw.enqueue("bob", 3).result(WAIT)
+    world.until_state(second, "scheduled")
+    first.signal("approved")
+    second.result(WAIT)
+    assert ran == [("read", 1), ("read", 3), ("write", 3), ("write", 1), ("read", 2), ("write", 2)]
 
 
 @pytest.mark.parametrize("change", [{"rate": 1000}, {"queue": "other"}])
@@ -497,30 +505,33 @@ async def test_a_release_that_moves_a_lock_holds_back_only_that_task(millpond_cl
             assert ((info := await job.ainfo()).attempts, len(info.errors)) == (1, 0)
 
 
-@pytest.mark.parametrize("before", ["new run", "retried step"])
-def test_a_resumed_job_keeps_its_lock_too(millpond_tasks, before):
-    app, charges = App("bank"), []
-    failures = [OSError("503")] if before == "retried step" else []
+@pytest.mark.parametrize("end", ["new run", "failure", "cancellation", "forced cancellation"])
+def test_a_lock_is_free_when_the_run_that_has_waited_ends(millpond_tasks, end):
+    @App("bank").task(limit=1, retries=0)
+    def withdraw(waits: bool) -> None:
+        if waits:
+            current().wait("go")
+            if end == "failure":
+                raise OSError("503")
+            current().continue_as(withdraw.using(delay=86_400).later(False))
 
-    def fetch() -> None:
-        if failures:
-            raise failures.pop()
+    first, second = withdraw.enqueue(True), withdraw.enqueue(False)
+    millpond_tasks.drain()
+    assert second.info().state == "scheduled"
+    if "cancellation" in end:
+        first.cancel(force="forced" in end)
+    else:
+        first.signal("go")
+    assert second.result(60) is None
 
-    @app.task(limit=1)
-    def withdraw(is_first: bool) -> None:
-        if is_first:
-            current().continue_as(withdraw.later(False))
-        current().sleep("no wait", 0)
-        current().using(retries=[5]).step("fetch", fetch)
-        current().step("charge", charges.append, 1)
-        current().sleep("nap", 5)
 
-    job = withdraw.enqueue(before == "new run")
-    for _ in range(2):
-        with pytest.raises(JobFailed, match="'nap'") as failed:
-            job.result()
-        assert (failed.value.type, charges) == (InvalidConfig.__name__, [1])
-        job.retry()
+def test_the_retry_of_a_step_releases_a_lock(millpond_tasks):
+    @App("bank").task(limit=1)
+    def divide(by: int) -> float:
+        return current().using(retries=[600]).step("divide", lambda: 1 / by)
+
+    divide.enqueue(0)
+    assert divide.enqueue(1).result(60) == 1
 
 
 def test_a_run_that_has_waited_before_the_lock_goes_on(millpond_tasks):
@@ -538,19 +549,19 @@ def test_a_run_that_has_waited_before_the_lock_goes_on(millpond_tasks):
     assert job.result() is None
 
 
-def test_a_job_with_a_lock_fails_before_it_enqueues_a_child(millpond_tasks):
-    app, ran = App("bank"), []
-    child = app.task(name="child")(lambda: ran.append("child"))
+def test_descendants_run_within_the_lock_of_their_ancestor(millpond_tasks):
+    ran = []
 
-    @app.task(limit=1)
-    def parent() -> None:
-        current().call_many("nobody", [])
-        current().call("child", child.later())
+    @App("bank").task(limit=1)
+    def crawl(depth: int) -> None:
+        if depth in (1, 2):
+            current().call("deeper", crawl.later(depth + 1))
+            current().sleep("nap", 60)
+        current().step("note", ran.append, depth)
 
-    with pytest.raises(JobFailed, match="'child'") as failed:
-        parent.enqueue().result()
-    millpond_tasks.drain()
-    assert (failed.value.type, ran) == (InvalidConfig.__name__, [])
+    crawl.enqueue(1)
+    crawl.enqueue(0).result()
+    assert ran == [3, 2, 1, 0]
 
 
 def test_a_job_with_a_lock_may_go_on_with_a_new_message(millpond_tasks):

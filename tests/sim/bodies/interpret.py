@@ -289,6 +289,8 @@ class Interpreter:
             expiries += 1
             if not node.how.startswith("poll"):
                 break
+        if block.done() and not block.cancelled() and not isinstance(block.exception(), Exception | None):
+            await block  # the end of the pass has ended it, so no function can follow from the count
         self.see(view, node.name, expiries)
         if expiries:
             late = Node("step", f"{node.name} is late", seconds=1.0, choice=("value", 0), how="coroutine")

@@ -26,6 +26,7 @@ from millpond.tasks._rules import children, deadlocks, schedules, schemas, ticks
 from millpond.tasks._rules import output_reading as reading
 from millpond.tasks._rules.attempts import Attempts
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.locks import Lock
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.wire.job_index import JobIndex
@@ -166,8 +167,9 @@ ORDER_MUTANTS = {
         ordered.ENDS, effects.owed_effects, "call.is_resumed and call.lenders", "False"
     ),
     "a chain of waits counts as a cycle": Mutant(
-        ordered.NO_CYCLE, deadlocks._search, "status.call.id == waiter", "node.ticket"
+        ordered.NO_CYCLE, deadlocks._search, "node.key == JOB + waiter", "node.ticket"
     ),
+    "a job that waits gives up its lock": Mutant(ordered.LOCKED, Lock.admits, "return False", "pass"),
     "a check drops a lent ticket": Mutant(ordered.LENT, ordering.turn, 'it.state == "lent"', "False"),
     "a ticket without a job stays": Mutant(
         ordered.ENDS, ordering.turn_answered, "_remove(change, key, command.ticket)", "pass"
@@ -192,6 +194,12 @@ WORKFLOW_MUTANTS = {
     ),
     "a deploy leaves out the jobs that wait": Mutant(
         workflows.UNDONE, finalizing._has_become_graceful, "status.has_steps and has_had_pass", "False"
+    ),
+    "a job with steps keeps its time to live": Mutant(
+        workflows.NO_EXPIRY, running._with_steps_of, "status.call.expires_ms is not None", "False"
+    ),
+    "a job runs beside a clean-up": Mutant(
+        workflows.AFTER, Attempts.must_wait, "earlier.is_undoing", "False"
     ),
     "a retry starts no child again": Mutant(
         workflows.ENDS, starting.watch, "is_new_round and has_no_result", "False"

@@ -1,4 +1,4 @@
-"""Jobs with an order (rules J21 and J23), under the faults of `steps`.
+"""Jobs with an order or a limit of 1 (rules J21 to J23), under the faults of `steps`.
 
 The jobs fail, sleep, begin new runs, and call children with their own value or another. Callers enqueue them
 singly and in batches, some without knowing of the order, and cancel, retry, redrive and purge them.
@@ -33,6 +33,7 @@ LENT = "a ticket stays in its line while descendants of its job use its turn"
 ENDS = "all jobs with an order end"
 NO_CYCLE = "no child is cancelled for a deadlock if all jobs take the values in the same order"
 EMPTY = "a line leaves no key behind"
+LOCKED = "no job with a limit of 1 begins while another one waits in a step"
 CALM_MS = 1_500_000
 
 
@@ -46,6 +47,7 @@ def the_app():
     for name in ("send", "close"):
         app.task(name=name, order="{key}", retries=[1, 3, 1, 1], graceful_cancel=False)(body)
     app.task(name="between", retries=[1] * 50, graceful_cancel=False)(body)
+    app.task(name="locked", limit=1, retries=[1] * 50, graceful_cancel=False)(body)
     return app
 
 
@@ -127,6 +129,8 @@ class Run(steps.Run):
         key, depth = json.decode(call.arguments).values()
         status = self.statuses.get(call.id)
         is_current = status is not None and status.phase == "open" and status.call.token == call.token
+        if call.task == "locked":
+            return await self.locked_body(rules, with_retries, lease, is_current=is_current)
         if call.task != "between" and lease.is_valid and is_current:
             self.check_start(call, key)
         await Sleep(self.random.choice([10, 10, 1500]))
@@ -148,6 +152,20 @@ class Run(steps.Run):
             successor = self.call(port, "close", key, depth, delay=1)
             return AttemptOutcome("snooze", next_run=NextRun(successor, (), 0))
         return AttemptOutcome("done")
+
+    async def locked_body(self, rules, with_retries, lease, *, is_current):
+        sleepers = [job for job, it in self.statuses.items() if it.call.task == "locked" and it.is_suspended]
+        if lease.is_valid and is_current:
+            self.world.counts["passes with a lock"] += 1
+            require(not set(sleepers) - self.ended, LOCKED, sleepers)
+        try:
+            await self.step(rules, with_retries, "nap", lease)
+        except Stopped:
+            return AttemptOutcome("snooze", pause=rules.pause(lease.process.now_ms()))
+        return AttemptOutcome("done")
+
+    async def enqueue_locked(self, jobs):
+        await jobs.enqueue(self.call(jobs.port, "locked"), is_named=False)
 
     async def call_children(self, rules, with_retries, port, parent):
         key, depth = json.decode(parent.arguments).values()
@@ -216,6 +234,8 @@ class Run(steps.Run):
         self.numbers = [0, 0]
         for work in (self.hand_out(), self.meddle(), self.customer(0), self.customer(1)):
             world.start(work)
+        for _ in range(3):
+            world.start(self.insist(self.enqueue_locked), None, self.random.randrange(20_000))
         world.run(FAULTS_MS)
         world.fault_rate = 0
         for _ in range(CALM_MS // FAULTS_MS):

@@ -1,8 +1,8 @@
 """Jobs that read a channel through several runs, while people cancel them and retry their children.
 
 The faults are those of `steps`. Each run charges, takes up to two messages, calls two children that may fail,
-and continues as a new run with the messages so far (rules J6 and J12 to J14). In some runs, the task has
-`graceful_cancel=False` until a deploy.
+and continues as a new run with the messages so far (rules J5, J6, J12 to J14 and J24). In some runs, the
+task has `graceful_cancel=False` until a deploy.
 """
 
 from __future__ import annotations
@@ -32,8 +32,12 @@ UNDONE = "a job that is cancelled gracefully undoes its steps"
 AGAIN = "a retry runs only the children without a result"
 ORPHANS = "an ended job leaves no child running"
 LEFT = "a job that has undone its steps has handed over each message that it has not read"
+NO_EXPIRY = "a job that has begun its steps does not expire"
+AFTER = "no job begins while an earlier one with its unique key undoes its steps"
 RETRY_MS = 60_000
 """By then, a call of `retry` has had its effect, unless its caller is still stalling."""
+TTL_MS = 3_600_000
+"""Longer than a run, so that each job begins."""
 COUNT = 5
 
 
@@ -49,12 +53,14 @@ class Run(steps.Run):
         self.accepted = defaultdict(set)
         self.begun = set()
         """The jobs whose first function has begun, even if it has stored nothing."""
-        self.cancelled, self.done_children = set(), set()
+        self.cancelled, self.done_children, self.successors = set(), set(), set()
         self.is_declared = self.random.random() < 0.6
         self.app = steps.the_app(is_graceful=self.is_declared)
         self.has_deploy, self.uncovered = not self.is_declared, set()
 
     def _read_chunks(self, job):
+        if job in self.begun and (owned := self.statuses[job].owned) and owned.is_graceful:
+            require(self.statuses[job].call.expires_ms is None, NO_EXPIRY, job)
         if (status := self.statuses.get(job)) is not None and status.call.task == "child":
             require(status.phase == "done" or job not in self.done_children, AGAIN, job)
             self.done_children |= {job} if status.phase == "done" else set()
@@ -65,8 +71,19 @@ class Run(steps.Run):
         fails = self.world.fault_rate and self.random.random() < 0.2
         return AttemptOutcome("fail", error=("Error", "", "")) if fails else AttemptOutcome("done", b"1")
 
+    def successor(self, call):
+        undoing = [job for job, it in self.statuses.items() if it.is_undoing and it.may_still_run]
+        rivals = [job for job in undoing if self.statuses[job].call.key == call.key]
+        if self.statuses[call.id].phase == "open" and call.id not in self.successors:
+            require(not rivals, AFTER, call.id, rivals)
+        self.successors.add(call.id)
+        self.world.counts["successors of undoing jobs"] += bool(call.follows)
+        return AttemptOutcome("done")
+
     async def job_body(self, rules, with_retries, lease, job):
         port, heard = lease.process, json.decode(job.message.arguments).get("heard", [])
+        if "is_successor" in job.message.notes:
+            return self.successor(job.message)
 
         async def call(name, kind, rule, *given):
             """Make one call of the body, as `StepCall` does."""
@@ -127,7 +144,8 @@ class Run(steps.Run):
         ids = []
 
         async def enqueue(jobs):
-            ids.append((await jobs.enqueue(self.call(jobs.port, "graceful", key), is_named=False)).id)
+            call = replace(self.call(jobs.port, "graceful", key), expires_ms=jobs.port.now_ms() + TTL_MS)
+            ids.append((await jobs.enqueue(call, is_named=False)).id)
 
         async def send(jobs, number):
             options = {"channel": "chat", "value": b"%d" % number, "idempotency_key": str(number)}
@@ -185,6 +203,10 @@ class Run(steps.Run):
                 self.uncovered.add(job)
         self.cancelled.add(job)
         self.world.counts[f"cancels that left a job {await jobs.cancel(job)}"] += 1
+        call = self.statuses[job].call
+        if self.statuses[job].is_undoing and not self.may_be_retried(job):
+            successor = replace(self.call(jobs.port, "graceful"), key=call.key, notes={"is_successor": True})
+            await jobs.enqueue(successor, is_named=False)
 
     async def keep_retrying(self):
         while True:

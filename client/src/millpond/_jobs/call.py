@@ -184,6 +184,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """A digest of the job's order value. Equal values give the same digest in all tasks (rule J21)."""
     lenders: dict[str, str] = {}
     """For a child: the `order` of each job that waits for it, directly or not, with the nearest such job."""
+    follows: str = ""
+    """An earlier job with the same unique key. This job waits while that one undoes steps (rule J5)."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.

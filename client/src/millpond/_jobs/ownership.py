@@ -175,6 +175,8 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """For a child: the latest round of its parent that has started or cancelled it."""
     is_graceful: bool = False
     """Whether a worker has begun the job, and its task has `graceful_cancel` (rule J13)."""
+    notes_renames: bool = False
+    """Whether the latest worker that has run steps of the job keeps rule J25."""
     undoing: Literal["", "asked", "resumed"] = ""
     """How far a graceful cancellation has got. The job is `asked` to undo its steps while a pass may still
     run. It is `resumed` once it has got a message for that purpose.

@@ -274,6 +274,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.owned is not None and bool(self.owned.undoing)
 
     @property
+    def notes_renames(self) -> bool:
+        """Whether a pass has run steps, and would have noted each renamed one that it began (rule J25)."""
+        return self.owned is not None and self.owned.notes_renames
+
+    @property
     def needs_graceful_worker(self) -> bool:
         """Whether the job is to undo its steps, and its latest pass has run without `graceful_cancel`."""
         return self.owned is not None and self.is_undoing and not self.owned.is_graceful

@@ -100,9 +100,10 @@ class InvalidMessage(ValueError):
 
 
 class Deadlock(Exception):
-    """The exception from a wait for the result of a job that cannot run until the calling job has ended.
+    """The exception from a wait for the result of a job that cannot end until the calling job has ended.
 
-    That job needs an `order` value which the caller holds. Like `Fail`, the exception is not retried.
+    That job needs an `order` value which the caller holds, or waits for the caller's result, directly or
+    through other jobs. Like `Fail`, the exception is not retried.
     """
 
 

@@ -506,8 +506,8 @@ class JobCalls:
             arguments: The job's arguments, as JSON values by parameter name.
             delay: How long from now until the job is due.
             at: When the job is due, as a timezone-aware `datetime` or milliseconds since the Unix epoch.
-            ttl: How long after its due time the job expires, unless it is running, has finished or has waited
-                in a step.
+            ttl: How long after its due time the job expires, unless it is running, has finished or has begun
+                its steps.
             priority: Overrides the task's priority.
             queue: Overrides the task's queue. The task's `limit` and `rate` are enforced per queue.
             id: The job's ID, up to 200 characters. While a job with this ID is retained, that job is

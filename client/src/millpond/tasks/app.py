@@ -297,8 +297,8 @@ class App:
                 the same key is unfinished, `enqueue` returns that job. A caller that dies during `enqueue`
                 does not leave the key locked.
             limit: Maximum number of jobs that run concurrently across all workers: `2` in total, or
-                `(2, "{tenant}")` per key. A limit of 1 is a lock, so a job that sleeps, or waits for a
-                signal, a message or a child, fails unless its task has `order`.
+                `(2, "{tenant}")` per key. A limit of 1 is a lock, which a job keeps from its first
+                sleep or wait until its run ends.
             rate: Maximum job starts per second across all workers: `5` in total, or `(5, "{tenant}")` per
                 key. A per-key rate and a `limit` must use the same key.
             fair: A key template such as `"{tenant}"`. Waiting jobs take turns by key. This applies to the

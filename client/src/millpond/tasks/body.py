@@ -454,6 +454,8 @@ class InProcess(NamedTuple):
     stop_flag: str
     """The path of a file that exists once the worker is stopping."""
     has_output: bool = False
+    notes_renames: bool = False
+    """As `Admission.notes_renames`."""
 
 
 class BulkInProcess(NamedTuple):
@@ -497,7 +499,7 @@ def _job_in_process(app: App, given: InProcess | BulkInProcess) -> Current:
         given.deliveries,
         lease=None,
         report=lambda _job, progress: Runner.note(progress),
-        admission=Admission(delivery),
+        admission=Admission(delivery, notes_renames=given.notes_renames),
         has_output=given.has_output,
     )
     job._place(Path(given.stop_flag).exists, None)  # noqa: SLF001 - not for users

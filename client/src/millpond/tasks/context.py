@@ -299,7 +299,6 @@ class Current(StepCalls):
             function=task and task.function,
             sends=self._sent(),
             runs_again=task is not None and task.settings.runs_again,
-            has_lock=task is not None and task.settings.has_lock,
             outer_error=self._outer_error,
             value_bytes_max=self._app.value_bytes_max,
         )
@@ -537,14 +536,16 @@ class Current(StepCalls):
         names = [name for name in (old, new) if name]
         if not all(isinstance(it, str) for it in names) or len({it.endswith("*") for it in names}) != 1:
             raise TypeError(f"patched takes old=, new= or both, with a * in both or neither, not {names}")
-        if self.stepper is not None:  # otherwise the job has no history
+        if self.stepper is not None:
             self._loaded(self.stepper).path.declare(old, new)
+        elif old and new:  # the job has no history, but its step's ID has to outlast this pass
+            self._stepper().path.declare(old, new)
 
     @property
     def step_id(self) -> str:
         """The running step's ID, for use as an idempotency key.
 
-        It is the same every time the step runs.
+        It is the same every time the step runs, even after a rename that `patched` declares.
 
         Raises:
             InvalidRequest: It was read outside a step's function.
@@ -594,7 +595,7 @@ class Current(StepCalls):
         """Suspend the job for a duration or until a given time, without occupying a worker.
 
         During this or any other wait, the job keeps its unique key, progress and trace, and does not count
-        toward a `limit`. Each pass counts toward a `rate`. In a coroutine, use `asleep`.
+        toward a `limit` above 1. Each pass counts toward a `rate`. In a coroutine, use `asleep`.
 
         Args:
             name: The step's name, unique within the job.
@@ -608,7 +609,7 @@ class Current(StepCalls):
         """Suspend the job for a duration or until a given time, without occupying a worker.
 
         During this or any other wait, the job keeps its unique key, progress and trace, and does not count
-        toward a `limit`. Each pass counts toward a `rate`.
+        toward a `limit` above 1. Each pass counts toward a `rate`.
 
         Args:
             name: The step's name, unique within the job.

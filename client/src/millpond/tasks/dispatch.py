@@ -415,6 +415,7 @@ class Dispatch:
                     job.delivery,
                     self._stopping.flag,
                     admission.has_output,
+                    admission.notes_renames,
                 )
                 return await self._pool.call(
                     request, time_limit=limit_s, on_note=partial(self._take_note, job)

@@ -27,6 +27,7 @@ from millpond.tasks._rules.attempts import (
     wait_after,
 )
 from millpond.tasks._rules.leftovers import error_of_leftover
+from millpond.tasks._rules.locks import Lock
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._rules.port import Lease
 from millpond.tasks._working.abandoned import waits_for_retry
@@ -84,6 +85,24 @@ def _corrections(task: Task[Any, Any], call: TaskCall) -> tuple[str, str]:
     lane = task._lane  # noqa: SLF001 - it is not for programs
     is_outside_lock = task.settings.has_lock and call.lane != lane
     return order, lane if is_outside_lock else ""
+
+
+def _lock_of(attempts: Attempts, task: Task[Any, Any], call: TaskCall) -> Lock | None:
+    slot = task.slot_of(call) if task.settings.has_lock else None
+    return None if slot is None else attempts.lock_of(call, slot.key)
+
+
+async def _hold_or_release(lock: Lock | None, outcome: AttemptOutcome) -> None:
+    """Hold a lock from a run's first wait until its end. A step's retry is no such wait (rule J22)."""
+    if lock is None:
+        return
+    if outcome.pause is not None and outcome.pause.kind != "step":
+        await lock.hold()
+    elif outcome.next_run is not None:
+        await lock.release()
+    elif outcome.kind in ("done", "fail", "cancelled"):
+        with suppress(MillpondError):  # the next job finds that this one has ended
+            await lock.release()
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
@@ -173,14 +192,17 @@ async def attempt(
     task = app.find_task(call.task)
     outcome = None if task is not None else _outcome_without_task(call)  # set early if the job cannot run
     order = lane = ""
+    lock = None
     try:
         if task is not None:
             if not _take_limits(lease, task, call):
                 return None
             order, lane = _corrections(task, call)
+            lock = _lock_of(attempts, task, call)
     except InvalidArguments as error:
         outcome = outcome_of_error("unfit", error)
-    may_enter = enter is None or task is None or await enter(task)
+    has_gone_back = (lock or call.follows) and await attempts.must_wait(call, lease, lock)
+    may_enter = not has_gone_back and (enter is None or task is None or await enter(task))
     if not may_enter:
         return None
 
@@ -233,6 +255,8 @@ async def attempt(
         if outcome.pause is not None and outcome.is_retrying:
             outcome = outcome._replace(pause=replace(outcome.pause, failures=count - 1))
     assert outcome is not None, "the job has run, or could not"
+
+    await _hold_or_release(lock, outcome)
 
     # A job that only waits is settled here. The caller stores every other outcome.
     outcome = _with_snooze_as_pause(outcome, now_ms()) if is_graceful and outcome.has_steps else outcome

@@ -23,6 +23,7 @@ from millpond.tasks._body_sends import abegin_message, begin_message, signal_onc
 from millpond.tasks._output import JobOutput
 from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Record, cancel_batch, count_states, find_batch, jobs_in
+from millpond.tasks._rules.deadlocks import Waiter, check_wait
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.reasons import ERROR_CHARACTERS_MAX
 from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
@@ -112,7 +113,7 @@ class Job(Generic[R]):
             UnknownJob: The job does not exist, or is no longer retained.
             InvalidRecord: The result cannot be restored as the task returned it.
             InvalidRequest: The job waits for the commit of this thread's Django transaction.
-            Deadlock: The caller is a job, and this job waits for the caller's `order` value.
+            Deadlock: The caller is a job, and this job waits for the caller or its `order` value.
 
         Example:
             ```python
@@ -155,7 +156,7 @@ class Job(Generic[R]):
             UnknownJob: The job does not exist, or is no longer retained.
             InvalidRecord: The result cannot be restored as the task returned it.
             InvalidRequest: The job waits for the commit of this thread's Django transaction.
-            Deadlock: The caller is a job, and this job waits for the caller's `order` value.
+            Deadlock: The caller is a job, and this job waits for the caller or its `order` value.
         """
         waiting = self._waiting(timeout)
         view = None
@@ -170,7 +171,8 @@ class Job(Generic[R]):
     def _fast_read(self, timeout: Duration | None) -> FastRead | None:
         """Prepare a wait on the fast path (rule N6). Only a job that this process has sent can take it."""
         session = self._app.session
-        if self._sent is None or _holder_of_order() or (fast_path := session.fast_path) is None:
+        is_in_job = running_job.get() is not None  # it has to search for deadlocks meanwhile
+        if self._sent is None or is_in_job or (fast_path := session.fast_path) is None:
             return None
         seconds = session.seconds_of(timeout)
         if seconds == 0:
@@ -188,16 +190,16 @@ class Job(Generic[R]):
         """Return the work that waits for the job's end on the normal path. Its timeout counts from now."""
         self._check_commit()
         planned_ms = self._app.session.until_ms(timeout)
-        holder = _holder_of_order()
+        waiter = _waiter(self._app, timeout)
 
         async def waiting(jobs: Jobs) -> View:
             until_ms = planned_ms
             if timeout is None:
-                until_ms = await self._app.session.skip_sleeps([self.id])
+                until_ms = await _skip_sleeps(self._app, jobs, [self.id], waiter)
             if self._is_edit:
                 job = await self._job_of_edit(timeout, jobs, until_ms)
                 return await wait(jobs, job, self._lane, until_ms)
-            return await wait(jobs, self.id, self._lane, until_ms, is_coming=self.is_coming, holder=holder)
+            return await wait(jobs, self.id, self._lane, until_ms, is_coming=self.is_coming, waiter=waiter)
 
         return waiting
 
@@ -486,10 +488,20 @@ def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> 
     return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 
 
-def _holder_of_order() -> str:
-    """Return the running job's ID, if other jobs may wait for it in a line."""
+def _waiter(app: App, timeout: Duration | None) -> Waiter | None:
+    """Return the running job, if it belongs to the app whose result it waits for."""
     job = running_job.get()
-    return job.id if job is not None and job.message.holds_order else ""
+    if job is None or job._app.name != app.name:  # noqa: SLF001 - it is not for programs
+        return None
+    is_endless = timeout is None or app.session.seconds_of(timeout) is None
+    return Waiter(job.message, new_id() if is_endless else "")
+
+
+async def _skip_sleeps(app: App, jobs: Jobs, ids: Sequence[str], waiter: Waiter | None) -> int | None:
+    """As `AppSession.skip_sleeps`. In tests that runs other jobs, which have to see this wait."""
+    if waiter is not None and not app.session.has_real_time:
+        await check_wait(jobs.port, waiter, ids)
+    return await app.session.skip_sleeps(ids)
 
 
 class Batch(Generic[R]):
@@ -556,7 +568,7 @@ class Batch(Generic[R]):
         Raises:
             JobFailed: A job failed, was cancelled or expired, and the batch does not have `errors="collect"`.
             OperationTimeout: The jobs did not all finish within `timeout`.
-            Deadlock: The caller is a job, and one of these jobs waits for the caller's `order` value.
+            Deadlock: The caller is a job, and one of these jobs waits for the caller or its `order` value.
         """
         return self._results_of(self._app.session.wait(self._waiting(timeout), timeout), timeout)
 
@@ -574,7 +586,7 @@ class Batch(Generic[R]):
         Raises:
             JobFailed: A job failed, was cancelled or expired, and the batch does not have `errors="collect"`.
             OperationTimeout: The jobs did not all finish within `timeout`.
-            Deadlock: The caller is a job, and one of these jobs waits for the caller's `order` value.
+            Deadlock: The caller is a job, and one of these jobs waits for the caller or its `order` value.
         """
         return self._results_of(await self._app.session.await_(self._waiting(timeout), timeout), timeout)
 
@@ -632,15 +644,15 @@ class Batch(Generic[R]):
         ids = [job.id for job in self.jobs]
         planned_ms = self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
-        holder = _holder_of_order()
+        waiter = _waiter(self._app, timeout)
 
         async def waiting(jobs: Jobs) -> list[Status]:
             since_ms = jobs.port.now_ms() if self._since_ms is None else self._since_ms
             until_ms = planned_ms
             if timeout is None:
-                until_ms = await self._app.session.skip_sleeps(ids)
+                until_ms = await _skip_sleeps(self._app, jobs, ids, waiter)
             return await wait_for_all(
-                jobs, ids, self._lane, until_ms, since_ms=since_ms, holder=holder, **options
+                jobs, ids, self._lane, until_ms, since_ms=since_ms, waiter=waiter, **options
             )
 
         return waiting

@@ -140,8 +140,8 @@ class Bound(Generic[P, R]):
         Args:
             delay: How long from now until the job is due.
             at: When the job is due, as a timezone-aware `datetime` or milliseconds since the Unix epoch.
-            ttl: How long after its due time the job expires, unless it is running, has finished or has waited
-                in a step.
+            ttl: How long after its due time the job expires, unless it is running, has finished or has begun
+                its steps.
             priority: Overrides the task's priority.
             queue: Overrides the task's queue, unless the task has a `limit` or a `rate`. The task's `fair`
                 applies there only if one of that queue's own tasks has `fair`, or if the queue has no tasks

@@ -42,6 +42,8 @@ class Delivery(Struct, frozen=True, omit_defaults=True):
     baggage: str = ""
     is_graceful: bool = False
     """Whether a cancellation has to let the job undo its steps, once it has begun any (rule J13)."""
+    notes_renames: bool = False
+    """Whether the worker keeps rule J25. One of feature level 27 does not."""
 
     @property
     def rank(self) -> Rank:
@@ -361,6 +363,8 @@ class Take(_KeyCommand, frozen=True):
     is_edit: bool = False
     unless_freed_after_ms: int | None = None
     """For a run that skips an overlap: when it was due. It gets no key that was freed after that time."""
+    follows: str = ""
+    """The job that has the key, if it is undoing its steps."""
 
 
 class Free(_KeyCommand, frozen=True):
@@ -581,6 +585,8 @@ class Taken(_Answer, frozen=True):
     """The job has the unique key now. After `only_looks`, it could have the key, and there is no grant."""
 
     grant: str = ""
+    follows: str = ""
+    """An earlier job with the key that may still be undoing its steps."""
 
 
 class Occupied(_Answer, frozen=True):
@@ -606,6 +612,8 @@ class Vacated(_Answer, frozen=True):
     """The job does not need its unique key or its ticket any more, since this time."""
 
     at_ms: int = 0
+    is_undoing: bool = False
+    """Whether the job still undoes its steps, so that the next job with its key has to wait."""
 
 
 class Watched(_Answer, frozen=True):

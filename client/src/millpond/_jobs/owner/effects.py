@@ -220,6 +220,7 @@ def next_question(call: TaskCall, application: Application) -> Command:
         debounced_ms=call.enqueued_ms if is_debounced else None,
         is_edit=request.is_edit,
         unless_freed_after_ms=due_ms,
+        follows=call.follows,
     )
 
 

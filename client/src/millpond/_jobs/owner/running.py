@@ -152,9 +152,13 @@ def _with_steps(status: Status, trace: tuple[str, str] | None, baggage: str = ""
 
 def _with_steps_of(status: Status, delivery: Delivery) -> Status:
     """As `_with_steps`, for steps that this delivery has begun. A cancellation then lets the job undo
-    them.
+    them, and its time to live no longer applies (rule J24).
     """
     status = _with_steps(status, delivery.trace, delivery.baggage)
+    if status.call.expires_ms is not None:
+        status = replace(status, call=replace(status.call, expires_ms=None))
+    if delivery.notes_renames != owned_of(status).notes_renames:
+        status = with_owned(status, notes_renames=delivery.notes_renames)
     if delivery.is_graceful and not owned_of(status).is_graceful:
         return with_owned(status, is_graceful=True)
     return status
@@ -182,7 +186,7 @@ def begin(change: Change, command: Begin) -> Answer:
     if _is_new_redrive(stored, delivery):
         apply_again(change, status, "redrive", Request(delivery.id))
         stored, status = _statuses_for(change, delivery)
-        if status is None:  # it has an order, and gets a new message at its turn
+        if status is None:  # it may have to wait for other jobs, and gets a new message
             return Unknown()
         if is_undecided(status):
             return Later()
@@ -209,6 +213,8 @@ def begin(change: Change, command: Begin) -> Answer:
     is_noted = status.owned is not None and status.owned.is_graceful == is_graceful
     if not is_noted and (is_graceful or not status.is_plain):
         status = with_owned(status, is_graceful=is_graceful)
+    if status.notes_renames and not delivery.notes_renames:
+        status = with_owned(status, notes_renames=False)
     stores_start = status.owned is not None or command.stores_start
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))

@@ -391,7 +391,9 @@ def _replaced(change: Change, status: Status, call: TaskCall, request: Request) 
     """Give a waiting job the arguments and the time of a call."""
     old = status.call
     change.delete(edit_key(old.id))
-    call = replace(call, id=old.id, key=old.key, member=old.member, former_due_ms=old.former_due_ms)
+    call = replace(
+        call, id=old.id, key=old.key, member=old.member, former_due_ms=old.former_due_ms, follows=old.follows
+    )
     held = without_message(without_ticket(status), call, discards=True)
     fresh = Status(held.call, "held", is_adopted=held.is_adopted, owned=held.owned)
     fresh = with_owned(fresh, edit_ms=None, trace=request.trace, baggage=request.baggage)
@@ -446,7 +448,7 @@ def _offer(change: Change, command: Offer) -> Answer:
 
     if call is None:
         if status.is_undoing and not request.skips_overlap:  # it will not do the call's work
-            return Vacated()
+            return Vacated(is_undoing=True)
         if request.watcher is not None:
             # The watcher will count this job's end. So a repeat of the offer has to get the same answer, also
             # if the job has ended by then.
@@ -468,6 +470,10 @@ def application_answered(change: Change, status: Status, application: Applicatio
     freed_ms = answer.at_ms if isinstance(answer, Vacated) else 0
     if request.skips_overlap and has_overlapped(freed_ms, status.call.due_ms or 0, change.now_ms):
         answer = Accepted(status.call.id)  # the run is skipped
+    if isinstance(answer, Vacated) and answer.is_undoing:
+        status = replace(status, call=replace(status.call, follows=application.holder))
+    elif isinstance(answer, Taken) and answer.follows:
+        status = replace(status, call=replace(status.call, follows=answer.follows))
     match answer:
         case Occupied():
             application = replace(application, holder=answer.job, grant=answer.grant)
@@ -582,7 +588,7 @@ def _start_again(
         has_steps=ended.has_steps,
         owned=ended.owned,
     )
-    if purpose == "redrive" and not call.order:  # it keeps its message
+    if purpose == "redrive" and not (call.order or call.follows):  # it keeps its message
         save(change, status)
         return
     owned = owned_of(ended)

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from msgspec import Struct, json
+from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, Claim, TaskCall, encode
 from millpond._jobs.owner.change import Change
@@ -40,6 +41,8 @@ class UniqueKey(Struct, frozen=True, omit_defaults=True):
     freed_ms: int = 0
     last_debounced: DebouncedCall | None = None
     """The latest debounced call that has taken the key."""
+    undoing: str = ""
+    """A job that has lost the key while it was undoing its steps, until that job ends."""
 
 
 decode_key: Final = json.Decoder(UniqueKey).decode
@@ -76,15 +79,19 @@ def take(change: Change, command: Take) -> Answer:
         elif command.is_edit:  # a later call has got a job while this one waited
             return Accepted(last.job)
     grant = change.new_id()
+    undoing = key.undoing if holder is None else command.follows or key.undoing
     holder = TaskCall(command.job, "", "", NULL, 0, 0, token=grant, claim=Claim(OWNED_VERSION))
-    change.write(command.key, encode(UniqueKey(holder, last_debounced=last)))
-    return Taken(grant)
+    change.write(command.key, encode(UniqueKey(holder, last_debounced=last, undoing=undoing)))
+    return Taken(grant, undoing)
 
 
 def free(change: Change, command: Free) -> Answer:
     """Let a key expire, unless it was taken again."""
     key = decode_key(change.value(command.key) or b"{}")
     holder = key.call
+    if key.undoing == command.job:
+        key = replace(key, undoing="")
+        change.write(command.key, encode(key), FREE_MS if holder is None else None)
     if holder is None:
         return Done()
     grant = holder.token if holder.is_owned else LEGACY_GRANT
@@ -96,5 +103,5 @@ def free(change: Change, command: Free) -> Answer:
         is_latest = last is None or last.at_ms < command.debounced_ms
         if is_latest:
             last = DebouncedCall(command.debounced_ms, command.job)
-    change.write(command.key, encode(UniqueKey(None, command.freed_ms, last)), FREE_MS)
+    change.write(command.key, encode(UniqueKey(None, command.freed_ms, last, key.undoing)), FREE_MS)
     return Done()

@@ -47,6 +47,7 @@ from millpond._jobs.status import BATCH_INCOMPLETE, Progress, Status, has_expire
 from millpond.tasks._rules.batches import keep_batch
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.leftovers import keep_unread
+from millpond.tasks._rules.locks import Lock
 from millpond.tasks._rules.owner_client import ask, ask_each
 from millpond.tasks._rules.passes import Admission, TimedPage
 from millpond.tasks._rules.port import Lease
@@ -60,7 +61,7 @@ from millpond.wire.records.record import NO_HEADERS
 from millpond.wire.trace_context import TraceContext
 
 UNRUNNABLE_WAIT_SECONDS: Final = (1.0, 30.0)
-"""The least and the most time between two tries of a job that waits for a release, or of a tick."""
+"""The least and the most time between two tries of a job that cannot run yet, or of a tick."""
 
 _NO_CHUNKS: Final = 1 << 30
 """The number of a chunk that no history has. A read from there returns only the history's counters."""
@@ -222,8 +223,28 @@ class Attempts:
         """Name a lease for the job's owner."""
         name = f"{self._id}-{next(self._numbers)}"
         return Delivery(
-            name, call, lease.attempt, lease.is_redriven, is_graceful=is_graceful, **trace_fields(trace)
+            name,
+            call,
+            lease.attempt,
+            lease.is_redriven,
+            is_graceful=is_graceful,
+            notes_renames=True,
+            **trace_fields(trace),
         )
+
+    def lock_of(self, call: TaskCall, slot_key: str) -> Lock:
+        return Lock(self._port, slot_key, call)
+
+    async def must_wait(self, call: TaskCall, lease: Lease, lock: Lock | None) -> bool:
+        """Give a message back for a while if another job holds its lock (rule J22), or an earlier job with
+        its unique key still undoes its steps (rule J5). Returns whether it has.
+        """
+        earlier = await self._jobs.read(call.follows) if call.follows not in ("", call.id) else None
+        follows_clean_up = earlier is not None and earlier.is_undoing and earlier.may_still_run
+        if not follows_clean_up and (lock is None or await lock.admits()):
+            return False
+        lease.release(_pause_after(self._port.now_ms() - call.runnable_ms))
+        return True
 
     async def admit(
         self,
@@ -258,7 +279,9 @@ class Attempts:
         begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, order=order, lane=lane)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
-            return Admission(delivery, answer.status, TimedPage(answer.page, asked_ms, port.now_ms()))
+            page = TimedPage(answer.page, asked_ms, port.now_ms())
+            notes_renames = answer.status is not None and answer.status.notes_renames
+            return Admission(delivery, answer.status, page, notes_renames=notes_renames)
         if isinstance(answer, Overtaken):  # if the lease is valid, the queue has lost count
             lease.nack(0.0, "a later attempt has begun")
         elif isinstance(answer, Refused) and isinstance(answer.error, InvalidRequest):

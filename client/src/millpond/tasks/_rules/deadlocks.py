@@ -1,36 +1,71 @@
-"""Finds jobs that wait for each other through their order values (rule J23).
+"""Finds jobs that wait for each other (rule J23).
 
-A job waits for its children, and for its line. A line waits for its first job. `passes` searches these waits
-after it has enqueued children, and `waiting` while a body waits for a result.
+A job waits for its children, for its line, and for the results that its body asks for. A line waits for its
+first job. `passes` searches these waits after it has enqueued children, and `waiting` while a body waits for
+a result.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+from msgspec import json
 from msgspec.structs import replace
 
-from millpond._jobs.call import lent_line
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall, encode, lent_line
 from millpond._jobs.history import Entry, JobHistory
 from millpond._jobs.ids import id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Cancel, Enqueue
 from millpond._jobs.owner.ordering import decode_line
 from millpond._jobs.owner.records import WATCHERS_MAX, line_of, owned_of
-from millpond._jobs.status import Status, decode_status
+from millpond._jobs.status import Status, status_in
 from millpond.tasks._raised import Deadlock
 from millpond.tasks._rules.children import unfinished
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask_all, read_history
 from millpond.tasks._rules.port import ROUNDS_MAX, Port
+from millpond.wire.errors import MillpondError
 from millpond.wire.jobs import JOB, LINE
 
 READS_MAX: Final = 100_000
 """The most jobs and lines that one search reads, and the most cycles that one step breaks."""
+NOTE_MS: Final = 10_000
+"""How long a wait for a result counts after its latest search. A waiting body searches every few seconds."""
+_AWAITS: Final = "awaits:"
+
+
+class Waiter(NamedTuple):
+    """A running job that waits for a result."""
+
+    call: TaskCall
+    wait_id: str
+    """It sorts by the start of the wait. It is empty if the wait has a timeout."""
+
+
+class _Note(NamedTuple):
+    """What a `Waiter` waits for. Concurrent waits of one job take turns in its note."""
+
+    wait_id: str
+    jobs: Sequence[str]
+
+
+class _Cycle(NamedTuple):
+    """The jobs on a chain of waits, all jobs that were read for it, and the ids of its waits for results."""
+
+    ids: Sequence[str] = ()
+    statuses: Sequence[Status] = ()
+    read: Sequence[Status] = ()
+    wait_ids: Sequence[str] = ()
+
+
+_decode_note: Final = json.Decoder(_Note).decode
 
 
 class _Node(NamedTuple):
-    """The key of a job or a line. With a `ticket`, the job counts only while it has that ticket."""
+    """The key of a job, a line or a note. With a `ticket`, the job counts only while it has that ticket."""
 
     key: str
     ticket: str = ""
@@ -68,56 +103,83 @@ async def _awaited_by(port: Port, status: Status, node: _Node) -> list[_Node]:
     return [_Node(JOB + job) for step in steps for job in awaited_children(history, step, port.now_ms())]
 
 
-async def _search(port: Port, waiter: str, awaited: Sequence[str]) -> tuple[list[Status], list[Status]]:
-    """Return the jobs on a chain of waits from `awaited` to `waiter`, if any, and all jobs that were read."""
+async def _search(port: Port, waiter: str, awaited: Sequence[str], *, follows_notes: bool) -> _Cycle:
+    """Return a chain of waits from `awaited` to `waiter`, if there is one."""
     nodes = [_Node(JOB + job) for job in awaited]
     came_from: dict[_Node, _Node | None] = dict.fromkeys(nodes)
     jobs: dict[_Node, Status] = {}
+    notes: dict[_Node, _Note] = {}
     while nodes and len(came_from) - len(nodes) < READS_MAX:
         part, nodes = nodes[:TOGETHER], nodes[TOGETHER:]
         for node, stored in zip(part, await port.get([it.key for it in part]), strict=True):
-            if stored.value is None:
-                continue
-            if node.key.startswith(LINE):
+            following = []
+            if node.key.startswith(JOB):
+                status = status_in(stored)  # a plain job has none while it runs
+                is_current = not node.ticket if status is None else _is_current(status, node)
+                if status is not None:
+                    jobs[node] = status
+                if is_current and node.key == JOB + waiter:
+                    return _cycle_to(node, came_from, jobs, notes)
+                if status is not None:
+                    following = await _awaited_by(port, status, node)
+                if is_current and follows_notes:
+                    following.append(_Node(_AWAITS + node.key.removeprefix(JOB)))
+            elif stored.value is not None and node.key.startswith(LINE):
                 line = decode_line(stored.value)
                 following = [_Node(JOB + line.job, line.first)]
-            else:
-                status = jobs[node] = decode_status(stored.value)
-                if status.call.id == waiter and _is_current(status, node):
-                    chain = [node]
-                    while (previous := came_from[chain[-1]]) is not None:
-                        chain.append(previous)
-                    return [jobs[it] for it in reversed(chain) if it in jobs], list(jobs.values())
-                following = await _awaited_by(port, status, node)
+            elif stored.value is not None:
+                notes[node] = _decode_note(stored.value)
+                following = [_Node(JOB + job) for job in notes[node].jobs]
             new = dict.fromkeys((it for it in following if it not in came_from), node)
             came_from |= new
             nodes += new
-    return [], []
+    return _Cycle()
 
 
-async def _find(port: Port, waiter: str, awaited: Sequence[str]) -> tuple[list[Status], list[Status]]:
+def _cycle_to(
+    last: _Node, came_from: dict[_Node, _Node | None], jobs: dict[_Node, Status], notes: dict[_Node, _Note]
+) -> _Cycle:
+    chain = [last]
+    while (previous := came_from[chain[-1]]) is not None:
+        chain.append(previous)
+    chain.reverse()
+    return _Cycle(
+        ids=[it.key.removeprefix(JOB) for it in chain if it.key.startswith(JOB)],
+        statuses=[jobs[it] for it in chain if it in jobs],
+        read=list(jobs.values()),
+        wait_ids=[notes[it].wait_id for it in chain if it in notes],
+    )
+
+
+async def _find(port: Port, waiter: str, awaited: Sequence[str], *, follows_notes: bool) -> _Cycle:
     """As `_search`. Its reads are no snapshot, so a chain counts only if the next search finds it too."""
-    earlier: list[str] = []
+    earlier: Sequence[str] = ()
     for _ in range(ROUNDS_MAX):
-        cycle, read = await _search(port, waiter, awaited)
-        ids = [status.call.id for status in cycle]
-        if ids == earlier or not ids:
-            return cycle, read
-        earlier = ids
-    return [], []
+        cycle = await _search(port, waiter, awaited, follows_notes=follows_notes)
+        if cycle.ids == earlier or not cycle.ids:
+            return cycle
+        earlier = cycle.ids
+    return _Cycle()
 
 
-def _described(cycle: Sequence[Status]) -> str:
+def _described(cycle: _Cycle) -> str:
     """Name the jobs of a cycle."""
-    names = [f"{status.call.task} {status.call.id}" for status in (cycle[-1], *cycle)]
-    return f"these jobs wait for each other through their order values: {' -> '.join(names):.1500}"
+    tasks = {status.call.id: status.call.task for status in cycle.statuses}
+    names = [f"{tasks.get(job, 'job')} {job}" for job in (cycle.ids[-1], *cycle.ids)]
+    return f"these jobs wait for each other: {' -> '.join(names):.1500}"
 
 
-async def check_wait(port: Port, waiter: str, job: str) -> None:
-    """Raise Deadlock if `job` cannot end before `waiter` has."""
-    cycle, _ = await _find(port, waiter, [job])
-    if cycle:
-        raise Deadlock(f"{_described(cycle)}. Run the job as a child, with current().call")
+async def check_wait(port: Port, waiter: Waiter, awaited: Sequence[str]) -> None:
+    """Raise Deadlock if one of the `awaited` jobs cannot end before the waiter has. Of several waits for
+    results in one cycle, only the latest raises it.
+    """
+    job, wait_id = waiter.call.id, waiter.wait_id
+    if wait_id:
+        with suppress(MillpondError):  # the next search repeats it
+            await port.put([Put(_AWAITS + job, encode(_Note(wait_id, awaited)), None, NOTE_MS)])
+    cycle = await _find(port, job, awaited, follows_notes=bool(wait_id))
+    if cycle.ids and all(other < wait_id for other in cycle.wait_ids):
+        raise Deadlock(f"{_described(cycle)}. Run the job as a child, with current().call, or do not wait")
 
 
 async def resolve(port: Port, parent: str, children: Sequence[str]) -> None:
@@ -125,17 +187,17 @@ async def resolve(port: Port, parent: str, children: Sequence[str]) -> None:
     cancelled, so that concurrent searches choose the same. Its siblings in that line are cancelled with it.
     """
     for _ in range(READS_MAX):
-        cycle, read = await _find(port, parent, children)
-        waiting = [status for status in cycle if _needed_line(status)]
+        cycle = await _find(port, parent, children, follows_notes=False)
+        waiting = [status for status in cycle.statuses if _needed_line(status)]
         if not waiting:
             return
-        if await _lend_again(port, cycle):
+        if await _lend_again(port, cycle.statuses):
             continue
         victim = max(map(_rank, waiting))
         reason = f"{_described(cycle)}. Take the values in the same order in all jobs, or enqueue the child"
         commands = [
             Cancel(status.call.id, is_child=True, round=owned_of(status).round, force=True, deadlock=reason)
-            for status in read
+            for status in cycle.read
             if _rank(status) == victim
         ]
         await ask_all(port, commands[:TOGETHER])  # the next search finds the others

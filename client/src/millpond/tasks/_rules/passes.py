@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, Pause, TaskCall, check_name, encode
@@ -51,6 +52,8 @@ and doubles the allowed time.
 """
 RIDING_BYTES_MAX: Final = 64 << 10
 """Up to this size, the last entries of a pass travel in the command that ends the pass."""
+_ID_OF: Final = "millpond: id of "
+"""With the name of a renamed step: names the `calls` entry that has its `Pass.noted_name`."""
 _JOB_CANCELLED: Final = ("millpond.tasks._raised", "JobCancelled")
 """How a stored error names that class."""
 
@@ -75,6 +78,8 @@ class Admission(NamedTuple):
     timed_page: TimedPage | None = None
     is_repeat: bool = False
     """Whether a handler may have begun the message before, as far as the worker knew when it took it."""
+    notes_renames: bool = False
+    """As `Status.notes_renames`, before this pass. A process of the pool gets it without the status."""
 
     @property
     def has_output(self) -> bool:
@@ -90,10 +95,13 @@ class Pass:
     def __init__(self, admission: Admission, attempt: int, *, is_redelivery: bool) -> None:
         """`is_redelivery`: an earlier delivery of the same message may have begun."""
         self._is_graceful = admission.delivery.is_graceful
-        status = admission.status
-        is_known_as_graceful = status is not None and status.owned is not None and status.owned.is_graceful
-        self.must_announce_steps = self._is_graceful and not is_known_as_graceful
-        """Whether the owner may take the job for a plain one, which a cancellation ends at once."""
+        status = admission.status or Status(admission.delivery.call)
+        is_known_as_graceful = status.owned is not None and status.owned.is_graceful
+        is_announced = status.notes_renames and status.call.expires_ms is None
+        self.must_announce_steps = not is_announced or (self._is_graceful and not is_known_as_graceful)
+        """Whether the owner may take the job for a plain one, which expires, or which a cancellation ends."""
+        self.notes_renames = admission.notes_renames
+        self.may_follow_interruption = is_redelivery or attempt > 1
         self.runs_function = False
         """Whether the body has called a function as a step. The next command then announces the steps."""
         self._delivery = admission.delivery
@@ -101,8 +109,6 @@ class Pass:
         self._call = call
         self.history = JobHistory(call)
         self.is_loaded = False
-        self.has_waited = False
-        """Whether an earlier pass of this run was suspended in a wait other than a step's retry."""
         self.failures: dict[str, Entry] = {}
         """The held failures by their step, also those of earlier passes."""
         self.pending: list[Entry] = []
@@ -264,9 +270,6 @@ class Pass:
         )
         expiries = self.history.expiries.values()
         self._latest_expiry = max((entry.index for entries in expiries for entry in entries), default=0)
-        waits = (entry for entry in self.history.waits.values() if entry.kind != "step")
-        has_wait = any(entry.until_ms is None or entry.until_ms > entry.started_ms for entry in waits)
-        self.has_waited = has_wait and self._call.is_resumed
         self.is_loaded = True
 
     def may_have_concurrent_pass(self, now_ms: int) -> bool:
@@ -340,7 +343,16 @@ class Pass:
         """Return an id that is the same in each pass, and differs after a retry from a step and
         in a new run.
         """
-        return digest_of(self.history.run, self.history.generation, name)
+        return digest_of(self.history.run, self.history.generation, self.noted_name(name) or name)
+
+    def noted_name(self, name: str) -> str:
+        """Return the name from which a renamed step has its id, or "" if none is stored (rule J25)."""
+        noted = self.history.calls.get(_ID_OF + name)
+        return "" if noted is None else json.decode(noted[0], type=str)
+
+    def note_name(self, name: str, first_name: str) -> None:
+        """Let the next write store the `noted_name` of a step."""
+        self.pending.append(Entry(_ID_OF + name, "calls", 0, "jobs", value=Raw(encode(first_name))))
 
     def add(self, entry: Entry) -> None:
         """Let the next write store an outcome, or a failure that is held."""
@@ -469,15 +481,15 @@ class Pass:
     # --- waits ------------------------------------------------------------------------------------------
 
     def pause(self, now_ms: int) -> Pause:
-        """Return what the job waits for. It names the first of several waits, and has the earliest time of
-        all.
+        """Return what the job waits for. It names the first of several waits, and a step's retry only if
+        there is no other. It has the earliest time of all.
         """
         waits = list(self.waits.values())
         wake_times = [wait.wake_ms for wait in waits if wait.wake_ms]
         if self._call.batch_size:  # each pass keeps the results of its batch from expiring
             wake_times.append(now_ms + RENEWED_MS)
         return replace(
-            waits[0],
+            next((wait for wait in waits if wait.kind != "step"), waits[0]),
             wake_ms=min(wake_times, default=0),
             seen=min(wait.seen for wait in waits),
             channels=tuple(dict.fromkeys(channel for wait in waits for channel in wait.channels)),

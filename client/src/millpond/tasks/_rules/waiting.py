@@ -37,11 +37,11 @@ async def wait(
     *,
     is_coming: bool = False,
     is_enough: Callable[[Status], bool] | None = None,
-    holder: str = "",
+    waiter: deadlocks.Waiter | None = None,
 ) -> View:
     """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, the job is known to exist,
     unless it `is_coming` from an outbox. An unfinished job is returned as soon as its status `is_enough`.
-    `holder` is the job that waits, if it holds an order value. Raises Deadlock if `job` needs that value.
+    Raises Deadlock if `job` cannot end before the `waiter` has.
     """
     view: View | None = None
     if lane is None:
@@ -64,8 +64,8 @@ async def wait(
         if left_s == 0 and has_current_view:
             break
         try:
-            if holder and left_s:
-                await deadlocks.check_wait(jobs.port, holder, job)
+            if waiter and left_s and (polls or waiter.call.holds_order):  # a short wait needs no search
+                await deadlocks.check_wait(jobs.port, waiter, [job])
             stored = await next_status(JOB + job, version, min(poll_s, left_s)) if left_s else None
             if stored is None:
                 polls += 1
@@ -121,7 +121,7 @@ async def wait_for_all(
     collects: bool,
     is_coming: bool = False,
     since_ms: int | None = None,
-    holder: str = "",
+    waiter: deadlocks.Waiter | None = None,
 ) -> list[Status]:
     """Return the statuses of jobs when all have ended.
 
@@ -159,7 +159,7 @@ async def wait_for_all(
                 awaited = awaited[-1:]
             for at in range(0, len(awaited), AT_ONCE):
                 part = awaited[at : at + AT_ONCE]
-                waits = [wait(jobs, job, lane, until_ms, is_coming=is_coming, holder=holder) for job in part]
+                waits = [wait(jobs, job, lane, until_ms, is_coming=is_coming, waiter=waiter) for job in part]
                 for job, (status, _) in zip(part, await jobs.port.together(waits), strict=True):
                     ended[job] = status
                     is_collected = collects and status.is_final

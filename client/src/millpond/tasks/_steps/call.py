@@ -695,6 +695,7 @@ class StepCall:
         branch = self.branch
         if stepper.must_give_way and self.name not in stepper.order.insertions:  # all others wait for it
             await branch.give_way()
+        stepper.path.keep_step_id(self.name)
         if rules.has_unstored_choice or rules.must_announce_steps:
             await branch.ask(rules.refresh)
         if rules.may_have_concurrent_pass(stepper.session.now_ms()):

@@ -76,11 +76,9 @@ class Children:
             )
         self._indexes = [index for index in indexes if index is not None]
 
-    async def wait(self, waiting: Entry | None) -> Outcome:
+    async def wait(self, _waiting: Entry | None) -> Outcome:
         """Start the children that are missing, and wait until all have ended."""
         calls = list(self._calls)
-        if calls and waiting is None and not self._call.must_raise_job_cancelled:
-            self._call.stepper.check_lock(self._call.name)  # before any child is enqueued
         if len(calls) == len(self._indexes):  # put the calls into the order of their children
             for call, index in zip(self._calls, self._indexes, strict=True):
                 calls[index] = call

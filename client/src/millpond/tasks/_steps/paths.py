@@ -10,6 +10,7 @@ step with the same function, which may have been renamed and moved.
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections import defaultdict
 from collections.abc import Container, Iterator
@@ -93,8 +94,27 @@ class Path:
             return name
         return next((it for it in former if it in history.expiries or it in history.signals), name)
 
+    def keep_step_id(self, name: str) -> None:
+        """Before a renamed step first runs: note the name from which it has its id (rule J25). That is its
+        former name if an interrupted pass may have begun it under that one.
+        """
+        rules = self._rules
+        former = [it for it in self._former_names(name) if it] if self._former else []
+        if not former or rules.noted_name(name):
+            return
+        # An added wait may have ended the pass that followed the interruption.
+        may_be_interrupted = rules.notes_renames and (rules.may_follow_interruption or self._has_additions)
+        first_name = name
+        if may_be_interrupted and name not in rules.history.steps:
+            first_name = next(filter(None, map(rules.noted_name, former)), former[0])
+        rules.note_name(name, first_name)
+
     def is_added(self, name: str) -> bool:
         return bool(self._former) and "" in self._former_names(name)
+
+    @property
+    def _has_additions(self) -> bool:
+        return any("" in names for names in list(self._former.values()))
 
     def _is_removed(self, name: str) -> bool:
         return not self._removed.isdisjoint(self._declared_as(name))
@@ -117,6 +137,11 @@ class Path:
             for name, expiries in (list(self._rules.history.expiries.items()) if self._removed else ())
             if name not in self._taken and self._is_removed(name) and expiries[0].after < turn
         ]
+        if names and self._has_additions:  # an added call may still hold back the branch that sets the timer
+            history = self._rules.history
+            unreached = (it.turn for it in list(history.steps.values()) if not self._is_settled(it.name))
+            first_turn = min(filter(None, unreached), default=math.inf)
+            names = [name for name in names if history.expiries[name][0].after < first_turn]
         self._taken.update(names)
         return names
 

@@ -36,7 +36,7 @@ from millpond.tasks._steps.order import Order
 from millpond.tasks._steps.sends import Sends
 from millpond.tasks._steps.undoing import Undoing, Unwinding
 from millpond.tasks.session import AppSession, Work
-from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRecord, InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
@@ -117,8 +117,6 @@ class BodyEnvironment(NamedTuple):
     sends: Sends
     runs_again: bool
     """Whether the task has `on_unread="run_again"`."""
-    has_lock: bool
-    """Whether the task relies on a limit of 1."""
     outer_error: BaseException | None
     """The exception in whose `except` block the program runs its worker, if any. The body has not
     caught it.
@@ -347,9 +345,6 @@ class Stepper:
         now_ms = self.now_ms()
         can_go_on_at_once = next_pass_ms == 0 or not self.rules.waits
         goes_back = can_go_on_at_once and self.environment.is_worker_stopping()
-        for wait in list(self.rules.waits.values()):
-            if wait.kind != "step" and not goes_back:  # a step's retry releases a lock as any retry does
-                self.check_lock(wait.name)
         if self._needs_new_message:  # a sleep of no time, after which the owner produces a new message
             self.end(Stop("snooze", pause=Pause("sleep", "", now_ms, now_ms, 0, ""), is_orderly=True))
         if goes_back:  # the message goes back to its queue
@@ -360,18 +355,6 @@ class Stepper:
         awaits_try = any(wait.kind == "step" for wait in list(self.rules.waits.values()))
         is_retrying = awaits_try and not self.has_advanced
         self.end(Stop("snooze", pause=pause, is_orderly=True, is_retrying=is_retrying))
-
-    def check_lock(self, name: str) -> None:
-        """Fail a job that would release its task's lock to wait in this step (rule J22). A run that has
-        waited already, under an earlier release, has nothing left to protect.
-        """
-        if self.environment.has_lock and not self.rules.has_waited:
-            reason = (
-                f"the job would release the lock of {self.call.task} to wait in its step {name!r}."
-                ' Add order=, such as order="{account}", which holds through waits. Keep the limit of 1'
-                " until all workers have the order"
-            )
-            self.end(Stop("fail", InvalidConfig(key="limit", reason=reason), is_orderly=True))
 
     def bounded_keep_open_s(self, wanted_s: float) -> float:
         """Bound the time for which a pass is kept open for branches that are busy outside steps."""
