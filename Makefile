@@ -83,8 +83,8 @@ GRPCIO_OLDEST := grpcio==1.72.1
 GRPCIO_NEWEST := grpcio<2
 # The version that docs/streams/types.md states. The tests that are left out use features of later versions.
 PYDANTIC_OLDEST := pydantic==2.9.1
-ON_OLDEST_PYDANTIC := $(patsubst %,tests/unit/sdk/serde/test_%.py,typed_json type_serdes value_checks) \
-	$(patsubst %,tests/unit/sdk/tasks/test_%.py,sent_values step_values unknown_fields) \
+ON_OLDEST_PYDANTIC := $(patsubst %,tests/unit/sdk/serde/test_%.py,typed_json type_serdes value_checks library_models) \
+	$(patsubst %,tests/unit/sdk/tasks/test_%.py,sent_values kept_types step_values unknown_fields) \
 	tests/property/test_union_readers.py tests/integration/schemas/test_models.py -k 'not (is_not_written and city)'
 # The lower bound of the `celery` extra, with the oldest compatible kombu and billiard.
 CELERY_OLDEST := celery[redis]==5.3.0 kombu==5.3.0 billiard==4.1.0

@@ -125,9 +125,9 @@ def test_a_value_that_would_arrive_changed_is_refused(millpond_tasks, annotation
         echo_of(annotation, Any).enqueue(value)
 
 
-def test_an_array_under_any_is_rejected(millpond_tasks):
-    with pytest.raises(InvalidArguments, match="ndarray arrives as list"):
-        echo_of(dict[str, Any], Any).enqueue({"vector": np.array([1, 2])})
+def test_an_array_under_any_arrives_as_an_array(millpond_tasks):
+    vector = echo_of(dict[str, Any], Any).enqueue({"vector": np.array([1, 2], np.int8)}).result()["vector"]
+    assert (vector.dtype, vector.tolist()) == (np.int8, [1, 2])
 
 
 def test_messages_without_an_annotation_stop_the_job_and_say_so(millpond_tasks):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, get_args, get_origin
 
+from millpond._serde.core_schemas import schema_nodes
+from millpond._serde.fields import fields_of
 from millpond._serde.models import json_names
 
 Rivals = Mapping[type, set[type]]
@@ -61,25 +62,9 @@ def given_fields(value: Any) -> Collection[str]:
 @lru_cache(maxsize=1024)
 def _literals(kind: Any) -> dict[str, tuple[Any, ...]]:
     """Return the allowed values of each `Literal` field of a class."""
-    hints: dict[str, Any] = {}
-    if hasattr(kind, "model_fields_set"):
-        hints = {name: field.annotation for name, field in kind.model_fields.items()}
-    else:
-        with suppress(NameError, TypeError):  # it refers to a local class
-            hints = get_type_hints(kind)
-    return {name: get_args(hint) for name, hint in hints.items() if get_origin(hint) is Literal}
-
-
-def schema_nodes(part: Any) -> Iterator[dict[str, Any]]:
-    """Yield every node of a Pydantic core schema."""
-    if isinstance(part, dict):
-        is_node = isinstance(part.get("type"), str)  # otherwise it maps field names to nodes
-        if is_node:
-            yield part
-        part = [each for key, each in part.items() if not (is_node and key in ("default", "metadata"))]
-    if isinstance(part, list | tuple):
-        for each in part:
-            yield from schema_nodes(each)
+    hints = {name: field.annotation for name, field in fields_of(kind).items()}
+    bare = {name: it.__origin__ if get_origin(it) is Annotated else it for name, it in hints.items()}
+    return {name: get_args(hint) for name, hint in bare.items() if get_origin(hint) is Literal}
 
 
 def _class_of(choice: Any, definitions: Mapping[str, Any]) -> type | None:

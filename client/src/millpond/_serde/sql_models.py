@@ -7,7 +7,7 @@ import sys
 from functools import partial
 from typing import Any
 
-from millpond._serde.model_unions import schema_nodes
+from millpond._serde.core_schemas import rebuilt, schema_nodes
 from millpond._serde.models import pydantic_config
 
 
@@ -19,11 +19,7 @@ def validate_tables(adapter: Any, annotation: Any) -> None:
 
     hides_input = pydantic_config(annotation).get("hide_input_in_errors", False)
     config: Any = {"title": adapter.validator.title, "hide_input_in_errors": hides_input}
-    build = partial(SchemaValidator, _validating(adapter.core_schema), config)
-    try:  # otherwise a model that contains a table class would keep its own validator
-        adapter.validator = build(_use_prebuilt=False)
-    except TypeError:  # older versions lack the option
-        adapter.validator = build()
+    adapter.validator = rebuilt(SchemaValidator, _validating(adapter.core_schema), config)
 
 
 def _is_table(node: dict[str, Any]) -> bool:

@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from fractions import Fraction
 from functools import cached_property, lru_cache, partial
 from typing import (
     TYPE_CHECKING,
@@ -25,13 +26,14 @@ from typing import (
 )
 
 from millpond._serde.arrays import from_plain, is_numpy, to_plain
+from millpond._serde.core_schemas import expand_iterators, read_iterables_as_lists, schema_nodes
+from millpond._serde.fields import all_parts
 from millpond._serde.model_unions import (
     Rivals,
     aliases_in,
     belongs_to_rival,
     given_fields,
     rivals_in,
-    schema_nodes,
 )
 from millpond._serde.models import (
     TAG,
@@ -45,19 +47,25 @@ from millpond._serde.models import (
     union_members,
 )
 from millpond._serde.nested_times import with_plain_times
+from millpond._serde.pairs import read_back
 from millpond._serde.plain_values import PlainTests
-from millpond._serde.round_trips import (
-    check_no_set,
-    check_nothing_lost,
-    check_same_bytes,
-    check_same_classes,
-    check_union_members,
-    non_finite_floats,
-)
 from millpond._serde.sql_models import validate_tables
 from millpond._serde.strings import is_string_like, plain_string
 from millpond._serde.unknown_fields import Matters, unknown_field, unless_accepted
-from millpond._serde.value_changes import check_no_nanoseconds, check_unchanged, has_partial_equality
+from millpond._serde.value_changes import (
+    Rule,
+    any_change,
+    check_no_nanoseconds,
+    check_no_set,
+    compare,
+    has_partial_equality,
+    lost_contents,
+    lost_float,
+    lost_key,
+    non_finite_floats,
+    other_bytes,
+    other_member,
+)
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
 
@@ -112,7 +120,7 @@ class Json(Generic[T]):
         self._ignores_tags = ignore_tags
         self._name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
         self._dump: Callable[[Any], bytes]
-        hook = _encode_exactly if self._rejects_changes else _encode_nested
+        hook = _encode_exactly if self._rejects_changes else encode_for_job
         self._dump_plain = msgspec.json.Encoder(enc_hook=hook).encode
         """Like `_dump`, for a result of `_as_plain`."""
         self._load: Callable[[bytes], T]
@@ -121,6 +129,7 @@ class Json(Generic[T]):
         """Whether `_load` also decodes what others have written."""
         self._needs_pydantic = False
         """Whether msgspec has rejected the annotation."""
+        self._has_iterables = False
         if not is_pydantic(annotation):
             try:
                 self._dump = self._dump_plain
@@ -133,6 +142,7 @@ class Json(Generic[T]):
                 return
         adapter = _adapter(annotation) if is_pydantic(annotation) else _new_adapter(annotation)
         self._dump = partial(_dump_pydantic, annotation, adapter)
+        self._has_iterables = hasattr(adapter, "has_iterables")
         # The adapter's own methods only forward their options, which costs a microsecond per value. Only
         # they can complete a model with forward references, though.
         is_complete = getattr(adapter, "pydantic_complete", False)
@@ -183,7 +193,8 @@ class Json(Generic[T]):
         - NaN and infinity
         - in a Pydantic model: a secret without a serializer, an ambiguous union member, or a one-way alias
 
-        A plain `dict` or `list` is plain JSON, so its times, UUIDs and decimals are read as strings.
+        A plain `dict` or `list` is plain JSON, so its times, UUIDs and decimals are read as strings. A
+        Pydantic serializer may round or reformat a value, if writing the read value gives the same bytes.
 
         Args:
             value: A value of the annotated type.
@@ -191,24 +202,14 @@ class Json(Generic[T]):
 
         Raises:
             InvalidRecord: The value does not match the annotation, or is rejected as above. The error names
-                the field.
+                the field, and shows what was sent and what would arrive.
         """
         try:
             if (plain := self._as_plain(value)) is not None:
                 return self._dump_plain(plain)
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
-        data, read, is_equal = self._round_trip(value, ctx)
-        is_same = is_equal and type(read) is type(value) and self._contents.has_full_equality
-        if self._rejects_changes:
-            try:
-                if not (is_same or self._contents.is_plain_json):
-                    check_unchanged(value, read)
-                if self._needs_pydantic and (older := self._read_older(data)[0]) is not None:
-                    check_same_bytes(older, read, "$")
-            except (ValueError, RecursionError) as error:
-                raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
-        return data
+        return self._round_trip(value, ctx)[0]
 
     @cached_property
     def _as_plain(self) -> Callable[[Any], object]:
@@ -217,27 +218,51 @@ class Json(Generic[T]):
         build = _shared_plain_test if isinstance(self._annotation, type) else _new_plain_test
         return build(self._annotation, needs_pydantic=self._needs_pydantic)
 
-    def _round_trip(self, value: T, ctx: object = None) -> tuple[bytes, T, bool]:
-        """Return the JSON of a value, what is read from it, and whether that equals the value."""
+    @cached_property
+    def _rules(self) -> tuple[Rule, ...]:
+        """The rules for a value that is not read as it was sent, except that for NaN and infinity."""
+        if self._contents.is_plain_json:
+            return ()
+        rules: list[Rule] = [partial(other_member, self._rivals)] if self._rivals else []
+        if self._needs_pydantic or any(map(is_pydantic, self._contents.classes)):
+            rules.append(lost_contents)
+        if self._rejects_changes:
+            rules.append(any_change)
+        elif self._has_iterables:  # such a key is not written, so a worker cannot report it
+            rules.append(lost_key)
+        return tuple(rules)
+
+    def _round_trip(
+        self, value: T, ctx: object = None, *, keeps_floats: bool = False
+    ) -> tuple[bytes, T, bool]:
+        """Return the JSON of a value, what is read from it, and whether that equals the value.
+
+        With `keeps_floats`, the caller restores the NaN and infinity that are read as None.
+        """
         try:
-            data = self._dump(value)
             # The value is read back, because an instance may hold anything, and the sender should get the
             # error, not a reader.
-            read = self._load(data)
-            is_equal = _are_equal(read, value)
-            if not is_equal:
-                check_nothing_lost(value, read, "$")
-                if self._needs_pydantic:
-                    check_same_classes(value, read, "$")
-                if self._rivals:
-                    check_union_members(value, read, self._rivals, "$")
+            data, read = read_back(value, self._dump(value), self._load)
+            is_same = is_equal = _are_equal(read, value)
+            if is_equal and self._rejects_changes and not self._contents.is_plain_json:
+                is_same = type(read) is type(value) and self._contents.has_full_equality
+            if not is_same:
+                may_lose_floats = not keeps_floats and b"null" in data
+                if rules := (lost_float, *self._rules) if may_lose_floats else self._rules:
+                    compare(value, read, rules)
+            if (
+                self._needs_pydantic
+                and self._rejects_changes
+                and (older := self._read_older(data)[0]) is not None
+            ):
+                compare(older, read, [other_bytes])
             if b"[" in data and getattr(ctx, "field", None) == "key":
-                check_no_set(value, "$")
+                check_no_set(value)
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             reason = str(error)
             if "input_value=None" in reason or "got `null`" in reason:  # NaN and infinity are written as null
                 with suppress(RecursionError):
-                    reason = next(non_finite_floats(value, "$"), reason)
+                    reason = next(non_finite_floats(value), reason)
             raise InvalidRecord(reason=f"the value does not fit {self._name}: {reason}") from None
         return data, read, is_equal
 
@@ -336,7 +361,7 @@ class Json(Generic[T]):
         if self._rivals and (path := self._dropped_field(data, value, self._belongs_to_rival)):
             raise ValueError(f"the only member of the union that fits has no such field - at `{path}`")
         if older is not None and self._rejects_changes:
-            check_same_bytes(older, value, "$")
+            compare(older, value, [other_bytes])
         return value
 
     def _belongs_to_rival(self, model: object, key: str) -> bool:
@@ -417,6 +442,24 @@ _shared_contents: Final = lru_cache(maxsize=1024)(_new_contents)
 def classes_in(converter: Json[Any]) -> set[type]:
     """Return the classes in a converter's annotation."""
     return converter._contents.classes  # noqa: SLF001 - not for users
+
+
+def is_native(converter: Json[Any], value: object) -> bool:
+    """Whether msgspec or Pydantic reads a value back by itself: with no hook for jobs, no omitted default,
+    and no list in place of an iterator.
+    """
+    annotation = converter._annotation  # noqa: SLF001 - not for users
+    try:
+        plain = Json[Any](annotation)
+        data = plain._dump(value)  # noqa: SLF001 - as above
+        read = plain._load(data)  # noqa: SLF001 - as above
+        if plain._has_iterables:  # noqa: SLF001 - as above
+            from pydantic import TypeAdapter  # noqa: PLC0415 - it is optional
+
+            read = TypeAdapter(annotation).validate_json(data)
+    except (TypeError, ValueError):
+        return False
+    return not any(isinstance(part, Iterator) for _, part in all_parts(read))
 
 
 def decode_strictly(converter: Json[T], data: bytes) -> T:
@@ -516,6 +559,7 @@ def _new_adapter(annotation: Any) -> Any:
     from pydantic import TypeAdapter  # noqa: PLC0415 - it is optional
 
     adapter = TypeAdapter(annotation)
+    read_iterables_as_lists(adapter, annotation)
     validate_tables(adapter, annotation)
     return adapter
 
@@ -550,6 +594,8 @@ def _is_known_to_pydantic(annotation: Any) -> bool:
 
 def _dump_pydantic(annotation: Any, adapter: Any, value: object) -> bytes:
     dump = partial(adapter.serializer.to_json, by_alias=True, round_trip=True, warnings="error")
+    if hasattr(adapter, "has_iterables"):
+        expand_iterators(value)
     try:
         data: bytes = dump(value)
     except ValueError:
@@ -560,14 +606,23 @@ def _dump_pydantic(annotation: Any, adapter: Any, value: object) -> bytes:
             data = dump(value)
         except ValueError:
             # Pydantic does not convert a default, such as `Decimal = 0`. Write the converted value.
-            read = adapter.validate_json(dump(value, warnings=False))
-            check_unchanged(value, read)
+            _, read = read_back(value, dump(value, warnings=False), adapter.validate_json)
+            compare(value, read, [lost_contents, any_change])
             data = dump(read, warnings=False)
     return data
 
 
 def _encode_exactly(value: object) -> object:
     check_no_nanoseconds(value)
+    return _encode_nested(value)
+
+
+def encode_for_job(value: object) -> object:
+    """The hook for a job's values. It also takes the types that only a shape can bring back."""
+    if isinstance(value, Fraction) or hasattr(type(value), "as_posix"):  # a path
+        return str(value)
+    if isinstance(value, int | float) and not is_numpy(type(value)):
+        return int(value) if isinstance(value, int) else float(value)
     return _encode_nested(value)
 
 
@@ -585,7 +640,8 @@ def _encode_nested(value: object) -> object:
         raise TypeError(f"{kind.__name__} has no JSON form")
     data = _dump_pydantic(kind, _adapter(kind), value)
     if rivals := _rivals_of_model(kind):
-        check_union_members(value, _adapter(kind).validate_json(data), rivals, kind.__name__)
+        data, read = read_back(value, data, _adapter(kind).validate_json)
+        compare(value, read, [partial(other_member, rivals)])
     return msgspec.Raw(data)
 
 

@@ -15,18 +15,18 @@ from contextlib import suppress
 from typing import Any, Final
 
 from msgspec import Raw, json
+from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._serde.strings import is_string_like
-from millpond._serde.typed_json import Json, TaskJson, decode_strictly
+from millpond._serde.typed_json import Json, TaskJson, decode_strictly, is_native
 from millpond.tasks._advice import advice_on_arguments
 from millpond.tasks._declared_types import schema_of
-from millpond.tasks._values.classes import ClassMissing, Unstorable, reject
-from millpond.tasks._values.restoring import received_value
-from millpond.tasks._values.shape import Shape, Tell, decode_shape
-from millpond.tasks._values.storing import copy_of, lost_value, sent_value, shape_beside
-from millpond.tasks._values.untyped import is_plain, untyped_value
+from millpond.tasks._values.classes import ClassMissing, Unstorable
+from millpond.tasks._values.restoring import own_value, received_value
+from millpond.tasks._values.shape import Shape, decode_shape
+from millpond.tasks._values.storing import TOO_LARGE, is_plain, returned_value, sent_value, shape_beside
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 
 _BINARY: Final = (bytes, bytearray, memoryview)
@@ -92,19 +92,17 @@ class Signature:
 
     def _converter(self, what: str, annotation: Any) -> Json[Any]:
         try:
-            return TaskJson(annotation)
+            return TaskJson(Any if annotation is object else annotation)
         except TypeError as error:
             raise TypeError(f"{what} of task {self._task}: {error}") from None
-
-    def _reject(self, reason: str) -> None:
-        raise InvalidArguments(task=self._task, reason=reason)
 
     def _described(self, parameter: inspect.Parameter) -> Parameter:
         name = parameter.name
         default = None
         if parameter.default is not parameter.empty and self._is_declared_default(name, parameter.default):
-            with suppress(InvalidArguments):
-                default = json.decode(self._encode_one(name, parameter.default, lambda _: None)[0])
+            with suppress(InvalidRecord, TypeError, RecursionError):
+                data = self._converters[name].encode(parameter.default)
+                default = json.decode(self._normalized(name, parameter.default, data))
         is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         is_required = parameter.default is parameter.empty and not is_many
         return Parameter(name, inspect.formatannotation(self._hints[name]), is_required, default)
@@ -113,7 +111,7 @@ class Signature:
         """Unique keys and digests include declared defaults, so no release may declare further kinds."""
         if name in self._untyped or is_string_like(default):
             return is_plain(default)
-        return True
+        return default is None or type(default) in _EXACT or is_native(self._converters[name], default)
 
     def schema(self) -> bytes:
         """Return the JSON Schema of the types that `decode` takes."""
@@ -137,38 +135,31 @@ class Signature:
         values: dict[str, Raw] = {}
         shapes: dict[str, Shape] = {}
         for name, value in given.items():
-            data, shape = self._encode_one(name, list(value) if name == self._rest else value, _reject_change)
+            data, shape = self._encode_one(name, list(value) if name == self._rest else value)
             values[name] = Raw(data)
             if shape is not None:
                 shapes[name] = shape
         arguments = encode(values)
         if not shapes:
             return arguments, NULL
-        return arguments, shape_beside(arguments, Shape(parts=shapes), self._bytes_max, self._reject)
+        encoded = shape_beside(arguments, Shape(parts=shapes), self._bytes_max)
+        if encoded is None:
+            raise InvalidArguments(task=self._task, reason=TOO_LARGE)
+        return arguments, encoded
 
     def encode_result(self, result: object) -> tuple[bytes, Raw]:
-        """Return the JSON of a result, and its shape. Raises InvalidRecord.
-
-        The job's work is done, and nobody may read its result. So one that its annotation cannot restore gets
-        a copy with its types, and if that is impossible too, only its readers get an error.
-        """
-        differences: list[str] = []
-        data, shape = sent_value(result, self._result, differences.append)
-        if differences:
-            shape = lost_value(result, differences[0])
-            with suppress(Unstorable):
-                shape = Shape(copy=copy_of(result))
-        differences.clear()
-        encoded = shape_beside(data, shape, self._bytes_max, differences.append)
-        return data, Raw(encode(lost_value(result, differences[0]))) if differences else encoded
+        """Return the JSON of a result, and its shape. Raises InvalidRecord."""
+        if result is None or type(result) in _EXACT:
+            return self._result.encode(result), NULL
+        return returned_value(result, self._result, self._bytes_max)
 
     def decode_result(self, result: Raw, shape: Raw) -> Any:
         """Raises InvalidRecord."""
         decoded = decode_shape(shape)
         try:
             if decoded is not None and decoded.lost:
-                reject(decoded.lost)
-            return received_value(self._result.decode(bytes(result)), decoded, self._result)
+                raise Unstorable(decoded.lost)
+            return own_value(self._result.decode(bytes(result)), decoded)
         except (Unstorable, ClassMissing) as error:
             raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 
@@ -190,28 +181,33 @@ class Signature:
                 )
                 raise InvalidArguments(task=self._task, argument=name, reason=reason) from None
 
-    def _encode_one(self, name: str, value: Any, tell: Tell) -> tuple[bytes, Shape | None]:
+    def _encode_one(self, name: str, value: Any) -> tuple[bytes, Shape | None]:
         converter = self._converters[name]
         try:
-            if name in self._untyped and not is_plain(value, (list,)):
-                return untyped_value(value)
-            if name in self._untyped or (type(value) is self._hints[name] and type(value) in _EXACT):
+            if type(value) in _EXACT and (type(value) is self._hints[name] or name in self._untyped):
                 return converter.encode(value), None
-            data, shape = sent_value(value, converter, tell)
-            # Bytes are a string in JSON, so the converter takes either for the other. Refuse both mix-ups.
-            if isinstance(value, _BINARY):
-                is_mixed_up = not isinstance(converter.decode(data), _BINARY)
-            else:
-                is_mixed_up = isinstance(value, str) and self._hints[name] in _BINARY
-            if is_mixed_up:
-                raise TypeError(
-                    f"{type(value).__name__} is not {inspect.formatannotation(self._hints[name])}"
-                )
+            data, shape = sent_value(value, converter)
+            if shape is None or shape.copy is None:
+                return self._normalized(name, value, data), None if isinstance(value, _SETS) else shape
         except (InvalidRecord, Unstorable, TypeError, RecursionError) as error:
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
+        if isinstance(value, _SETS):
+            data = self._normalized(name, value, data)
+        return data, replace(shape, is_untyped=True) if shape.is_repeated and name in self._untyped else shape
+
+    def _normalized(self, name: str, value: object, data: bytes) -> bytes:
+        """Return an argument's JSON as unique keys need it. Raises TypeError if bytes and a string, which are
+        the same in JSON, are mixed up.
+        """
         if isinstance(value, _SETS):  # a unique key must not depend on the order of hashes
-            return encode(sorted(json.decode(data), key=encode)), None
-        return data, shape
+            return encode(sorted(json.decode(data), key=encode))
+        if isinstance(value, _BINARY):
+            is_mixed_up = not isinstance(self._converters[name].decode(data), _BINARY)
+        else:
+            is_mixed_up = isinstance(value, str) and self._hints[name] in _BINARY
+        if is_mixed_up:
+            raise TypeError(f"{type(value).__name__} is not {inspect.formatannotation(self._hints[name])}")
+        return data
 
     def decode(
         self, arguments: bytes | Raw, shape: Raw = NULL, *, is_strict: bool = False
@@ -230,7 +226,9 @@ class Signature:
                 values[name] = decode(self._converters[name], bytes(raw))
             if shape != NULL:
                 for name, part in (decode_shape(shape) or Shape()).parts.items():
-                    values[name] = self._restored(name, values[name], part)
+                    values[name] = received_value(
+                        values[name], part, self._converters[name], keeps_tuples=True
+                    )
         except Exception as error:  # the validators of the program's models may raise anything
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
         for name in self._required.difference(values):  # raises for the first one, if there is any
@@ -240,12 +238,3 @@ class Signature:
         bound = inspect.BoundArguments(self._signature, values)
         bound.apply_defaults()
         return bound.args, bound.kwargs
-
-    def _restored(self, name: str, read: Any, shape: Shape) -> Any:
-        if shape.is_untyped and shape.copy and name not in self._untyped:  # a deploy added an annotation
-            return received_value(read, shape.copy[1], self._converters[name])
-        return received_value(read, shape, self._converters[name], keeps_tuples=True)
-
-
-def _reject_change(difference: str) -> None:
-    reject(f"it would not arrive as it is: {difference}")

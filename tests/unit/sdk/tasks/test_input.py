@@ -80,7 +80,7 @@ def test_a_wrong_option_of_a_job_is_refused_by_using(options):
         ({"name": "\ud800"}, "'name'"),
         ({"data": "abcd"}, "'data'"),
         ({"extra": [Photo(1)]}, "'extra'.*annotate"),
-        ({"extra": float("nan")}, "'extra'"),
+        ({"extra": object()}, "'extra'"),
         ({"other": 1}, "'other'"),
         ({"name": "x" * 1_000_000}, "bytes"),
     ],

@@ -183,8 +183,9 @@ def test_the_result_of_a_step_keeps_its_class_under_that_of_its_base(app):
     assert seen == [fetch()] * 2
 
 
-@pytest.mark.parametrize("line", [{"price": Decimal(25)}, {"by_id": {1: 2}}, {"pet": Animal("Tom")}])
-def test_a_value_under_any_is_rejected_as_an_argument_or_message_and_kept_as_a_result(app, line):
+def test_a_class_under_any_is_rejected_as_an_argument_or_message_and_kept_as_a_result(app):
+    line = {"pet": Animal("Tom")}
+
     @app.task
     def body(given: dict[str, Any]) -> dict[str, Any]:
         with pytest.raises(InvalidMessage):
@@ -226,7 +227,7 @@ def test_a_signal_that_its_reader_annotates_arrives(app):
 
     job = body.enqueue()
     job.signal("go", {1: Decimal(2)})
-    assert job.result() == [1, "4"]
+    assert job.result() == (1, "4")
 
 
 @pytest.mark.parametrize("wrong", [True, Dog("Rex")])

@@ -11,8 +11,8 @@ from pathlib import PurePath
 from typing import Final, NamedTuple
 from uuid import UUID
 
+from millpond._serde.fields import field_names
 from millpond.tasks._agents.names import digest_of
-from millpond.tasks._values.classes import field_names
 
 DEPS_DEPTH_MAX: Final = 2
 """Dependencies can reference a whole application, so only their outer levels are read."""

@@ -22,7 +22,8 @@ from uuid import UUID
 
 import mmh3
 
-from millpond.tasks._values.classes import field_names, is_base_model, set_field
+from millpond._serde.fields import field_names, is_base_model
+from millpond.tasks._values.classes import set_field
 
 Parts: TypeAlias = list[Any] | dict[Any, Any]
 Form: TypeAlias = Literal[

@@ -9,25 +9,23 @@ Digests are stored, so the way in which they are made must not change. `children
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct, json
+from msgspec import json
 
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.history import digest_of
-from millpond._serde.models import is_pydantic
+from millpond._serde.fields import fields_of, is_base_model
+from millpond._serde.models import is_model
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments
 
 DIGITS: Final = 16
 
 _NO_DEFAULT: Final = object()
-_EMPTY: Final = (list, dict, set, tuple)
-"""The only default factories that are called. Others may give another value each time."""
 
 
 def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
@@ -51,8 +49,10 @@ def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
 
 def _normalized(value: Any) -> Any:
     """Return a value without its fields that have their defaults, and with its sets and dicts sorted."""
-    defaults = _fields_of(value)
-    if defaults is not None:
+    if is_model(type(value)):
+        defaults = {name: field.default for name, field in fields_of(type(value)).items()}
+        if is_base_model(value):
+            defaults |= dict.fromkeys(value.model_extra or (), _NO_DEFAULT)
         fields = {name: getattr(value, name, None) for name in defaults}
         value = {name: field for name, field in fields.items() if field != defaults[name]}
     if isinstance(value, Mapping):
@@ -70,25 +70,3 @@ def _text_of(value: object) -> str:
     """
     has_text = type(value).__str__ is not object.__str__
     return str(value) if has_text else type(value).__name__
-
-
-def _fields_of(value: Any) -> dict[str, Any] | None:
-    """Return the default of each field of a model, or None for any other value."""
-    if isinstance(value, Struct):
-        return {
-            field.name: _default(field.default, field.default_factory)
-            for field in msgspec.structs.fields(value)
-        }
-    if is_pydantic(type(value)) and hasattr(value, "model_fields_set"):
-        fields = type(value).model_fields.items()
-        extra = dict.fromkeys(value.model_extra or (), _NO_DEFAULT)
-        return {name: _default(field.default, field.default_factory) for name, field in fields} | extra
-    if dataclasses.is_dataclass(value):
-        return {
-            field.name: _default(field.default, field.default_factory) for field in dataclasses.fields(value)
-        }
-    return None
-
-
-def _default(default: Any, factory: Any) -> Any:
-    return factory() if factory in _EMPTY else default

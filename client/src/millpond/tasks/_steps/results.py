@@ -23,9 +23,9 @@ from millpond.tasks._steps.errors import doubt_about_class, revived, stored_erro
 from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._values.annotations import converter_of, converter_of_member
-from millpond.tasks._values.classes import ClassMissing, Unstorable, reject
+from millpond.tasks._values.classes import ClassMissing, Unstorable
 from millpond.tasks._values.restoring import received_value, restored_value
-from millpond.tasks._values.shape import Tell, decode_shape, names_class
+from millpond.tasks._values.shape import decode_shape
 from millpond.wire.errors import InvalidArguments
 
 T = TypeVar("T")
@@ -76,7 +76,7 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
         if shape is not None and shape.lost:
             return placeholder(what, shape.lost, stepper.refuse, class_name=shape.type)
         try:
-            return restored_value(entry.value, shape, converter, reject)
+            return restored_value(entry.value, shape, converter, is_strict=True)
         except (ClassMissing, Unstorable) as error:
             return placeholder(what, str(error), stepper.refuse)
 
@@ -94,7 +94,7 @@ def checked_message(received: Entry, kind: Any) -> Entry:
         return received
     try:
         if received.state == "done":
-            _sent_value(received, kind, converter, reject)
+            _sent_value(received, converter, is_strict=True)
     except Exception as error:  # the validators of the program's models may raise anything
         reason = f"the message on the channel {received.channel!r} is not of the type for {received.name!r}"
         return replace(
@@ -118,18 +118,16 @@ def check_signal(call: StepCall, kind: Any) -> None:
     except TypeError:  # `of_sender` reports that
         return
     try:
-        _sent_value(call.stepper.rules.history.signals[call.name], kind, converter, reject)
+        _sent_value(call.stepper.rules.history.signals[call.name], converter, is_strict=True)
     except Exception as error:  # the validators of the program's models may raise anything
         reason = f"its signal {call.name!r} has the wrong type, so send it again with another value: {error}"
         call.stepper.end(Stop("unfit", InvalidArguments(task=call.stepper.call.task, reason=reason)))
 
 
-def _sent_value(sent: Entry, kind: Any, converter: Json[Any], tell: Tell | None = None) -> Any:
+def _sent_value(sent: Entry, converter: Json[Any], *, is_strict: bool = False) -> Any:
     shape = decode_shape(sent.shape)
-    if kind in (Any, object, dict, list) and not names_class(shape):
-        return restored_value(sent.value, shape, converter, tell)
     read = converter_of_member(converter, shape.type if shape else "").decode(bytes(sent.value))
-    return received_value(read, shape, converter, tell)
+    return received_value(read, shape, converter, is_strict=is_strict)
 
 
 def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
@@ -147,7 +145,7 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
         sent = call.stepper.rules.history.signals[call.name]
     else:
         sent = entry
-    return _decoded(call, lambda: _sent_value(sent, kind, converter))
+    return _decoded(call, lambda: _sent_value(sent, converter))
 
 
 def of_children(

@@ -5,14 +5,18 @@ from __future__ import annotations
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from fractions import Fraction
 from functools import lru_cache, partial
+from pathlib import PurePath
 from types import FunctionType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 import msgspec.inspect
 
+from millpond._serde.fields import fields_of, has_fields, hints_of
+from millpond._serde.models import bare_type, union_members
 from millpond._serde.strings import is_string_like
 from millpond._serde.typed_json import Json, TaskJson
 from millpond.wire.time_subclasses import plain_time
@@ -39,6 +43,8 @@ def converter_of(annotation: Any) -> Json[Any]:
 
 def converter_for(value: object) -> Json[Any]:
     """Return the converter for a value that has no annotation. Raises TypeError."""
+    if type(value) in (tuple, set, frozenset, float) or isinstance(value, dict | PurePath | Fraction):
+        return converter_of(Any)
     return converter_of(str if is_string_like(value) else type(plain_time(value)))
 
 
@@ -84,6 +90,57 @@ def needs_pydantic(converter: Json[Any]) -> bool:
     return converter._needs_pydantic  # noqa: SLF001 - not for users
 
 
+def annotation_of(converter: Json[Any]) -> Any:
+    return converter._annotation  # noqa: SLF001 - not for users
+
+
+def is_plain_json(converter: Json[Any]) -> bool:
+    """Whether an annotation has only dicts, lists, strings and `Any`, and so converts nothing."""
+    return converter._contents.is_plain_json  # noqa: SLF001 - not for users
+
+
+def choices_of(hint: Any) -> list[Any]:
+    """Return the types that an annotation allows. One that says nothing certain allows `Any`."""
+    hint = bare_type(hint)
+    if getattr(get_origin(hint), "_name", "") in ("Required", "NotRequired", "ReadOnly"):
+        return choices_of(get_args(hint)[0])
+    if members := union_members(hint):
+        return [choice for member in members for choice in choices_of(member)]
+    is_open = hint is object or isinstance(hint, typing.TypeVar | typing.ForwardRef | str)
+    return [Any if is_open else hint]
+
+
+def choices_of_part(choices: Iterable[Any], holder: object, label: str) -> list[Any]:
+    """Return the types that are allowed for a part of `holder`, given those that are allowed for `holder`."""
+    kind: type = type(holder)
+    if has_fields(kind):
+        field = fields_of(kind).get(label)
+        return choices_of(Any if field is None else field.annotation)
+    if hasattr(kind, "_fields"):
+        return choices_of(hints_of(kind).get(kind._fields[int(label)], Any))
+    return [
+        choice for each in choices for hint in _item_hints(each, holder, label) for choice in choices_of(hint)
+    ]
+
+
+def _item_hints(container: Any, holder: object, label: str) -> tuple[Any, ...]:
+    """Return the annotation of an item, or none if `holder` is not such a container."""
+    origin, args = get_origin(container) or container, get_args(container)
+    if origin is Any:
+        return (Any,)
+    is_container = (
+        isinstance(origin, type) and issubclass(origin, Iterable) and not issubclass(origin, str | bytes)
+    )
+    if not is_container or has_fields(origin) or issubclass(origin, Mapping) != isinstance(holder, dict):
+        return ()
+    if hasattr(origin, "__total__"):  # a TypedDict
+        hints = hints_of(origin) or dict.fromkeys(origin.__annotations__, Any)
+        return (hints[label],) if label in hints else ()
+    if origin is tuple and args and args[-1] is not ...:
+        return args[int(label) : int(label) + 1]
+    return (args[1:] if isinstance(holder, dict) else args[:1]) or (Any,)
+
+
 def older_value(converter: Json[Any], data: bytes) -> Any:
     """Return a value that was stored before its class gained a field that needs Pydantic, or else None."""
     value, is_certain = converter._read_older(data)  # noqa: SLF001 - not for users
@@ -102,7 +159,7 @@ def has_part(converter: Json[Any], kinds: tuple[type, ...]) -> bool:
         return True
     seen: set[int] = set()
     try:
-        to_visit: list[object] = [msgspec.inspect.type_info(converter._annotation)]  # noqa: SLF001 - not for users
+        to_visit: list[object] = [msgspec.inspect.type_info(annotation_of(converter))]
     except (TypeError, NameError):  # a Pydantic dataclass with a field that msgspec does not support
         return True
     while to_visit:

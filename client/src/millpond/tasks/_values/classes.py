@@ -1,28 +1,28 @@
-"""The types that a value can have: their names in a shape, their JSON, and their parts."""
+"""The types that a value can have: their names in a shape, and their JSON."""
 
 from __future__ import annotations
 
 import sys
 from collections import Counter, OrderedDict
-from collections.abc import Collection
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
-from pathlib import Path, PurePath
-from typing import Any, Final, NoReturn
+from pathlib import Path
+from typing import Any, Final
 from uuid import UUID
 
-import msgspec
-import msgspec.inspect
 from msgspec import Raw, Struct, json
+from msgspec.structs import force_setattr
 
-from millpond._serde.arrays import is_numpy, to_plain
+from millpond._serde.fields import is_base_model
 from millpond._serde.models import is_model, is_pydantic
-from millpond._serde.strings import is_string_like, plain_string
+from millpond._serde.strings import is_string_like
+from millpond._serde.typed_json import encode_for_job
 from millpond.tasks._values.annotations import converter_of
-from millpond.wire.time_subclasses import TIME_CLASSES, plain_time
+from millpond.tasks._values.handles import BATCH, JOB, stored_handle
+from millpond.wire.time_subclasses import plain_time
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)
 """msgspec makes these types from their JSON form."""
@@ -30,6 +30,7 @@ FROM_PLAIN: Final[tuple[type, ...]] = (tuple, set, frozenset, Counter, OrderedDi
 """Calling these types makes them from their JSON form."""
 BY_NAME: Final = {kind.__name__: kind for kind in (str, int, float, *_FROM_JSON, *FROM_PLAIN)}
 """The types that a shape names without a module."""
+HANDLES: Final = (JOB, BATCH)
 SCALARS: Final = (str, int, float, bool, type(None))
 PLAIN: Final = (*SCALARS, list, dict)
 _PUBLIC_MODULES: Final = ("millpond", "millpond.tasks")
@@ -44,11 +45,6 @@ _FORMER_MODULES: Final = {
 
 class Unstorable(Exception):
     """A value would not come back from JSON as it is."""
-
-
-def reject(difference: str) -> NoReturn:
-    """The `Tell` of those who accept no difference."""
-    raise Unstorable(difference)
 
 
 class ClassMissing(LookupError):
@@ -89,11 +85,11 @@ def is_described_by_class(kind: type) -> bool:
 def kind_of(value: object) -> type:
     """Return the type as which a value comes back. Raises Unstorable."""
     kind = Path if isinstance(value, Path) else type(plain_time(value))
-    if BY_NAME.get(kind.__name__) is kind or is_described_by_class(kind):
+    if BY_NAME.get(kind.__name__) is kind or is_described_by_class(kind) or name_of_class(kind) in HANDLES:
         return kind
     if is_string_like(value):
         return str
-    for base in (tuple, set, frozenset):
+    for base in (tuple, set, frozenset, UUID, int, float):
         if issubclass(kind, base):
             return base
     raise Unstorable(f"{kind.__name__} has no JSON form")
@@ -120,56 +116,20 @@ def type_named(name: str) -> Any:
 
 
 def _encode_other(value: object) -> object:
-    if isinstance(value, PurePath | Fraction):
-        return str(value)
-    if is_numpy(type(value)):
-        return to_plain(value)
-    if is_string_like(value):
-        return plain_string(value)
-    if isinstance(value, TIME_CLASSES):
-        return plain_time(value)
     if is_pydantic(type(value)):
         return Raw(converter_of(type(value)).encode(value))
-    raise TypeError(f"{type(value).__name__} has no JSON form")
+    if type(value).__module__.startswith("millpond.") and (name := name_of_class(type(value))) in HANDLES:
+        return stored_handle(value, name)
+    return encode_for_job(value)
 
 
 encode_any: Final = json.Encoder(enc_hook=_encode_other).encode
 
 
-def is_base_model(value: object) -> bool:
-    """Whether this is a model of Pydantic, and not one of its dataclasses."""
-    return is_pydantic(type(value)) and hasattr(value, "model_fields_set")
-
-
-def parts_of(value: Any) -> dict[str, Any]:
-    """Return the items or the fields of a value, each by its *label*: its key, index or name, as a text."""
-    if isinstance(value, dict):
-        return {key if type(key) is str else repr(key): part for key, part in value.items()}
-    if isinstance(value, list | tuple):
-        return {str(index): part for index, part in enumerate(value)}
-    if is_base_model(value):
-        fields = type(value).model_fields
-        return {name: part for name, part in vars(value).items() if name in fields} | (
-            value.model_extra or {}
-        )
-    return {name: getattr(value, name) for name in field_names(type(value)) if hasattr(value, name)}
-
-
-def field_names(kind: type) -> Collection[str]:
-    """Return the fields of a dataclass, or of a class of attrs, msgspec or Pydantic. Others have none."""
-    for mark in ("__dataclass_fields__", "__struct_fields__"):
-        if hasattr(kind, mark):
-            names: Collection[str] = getattr(kind, mark)
-            return names
-    if is_pydantic(kind):
-        return tuple(getattr(kind, "model_fields", ()))
-    return [field.name for field in getattr(kind, "__attrs_attrs__", ())]
-
-
 def set_field(model: Any, name: str, part: object) -> None:
-    """Set a field of a model that was just read, also if it is frozen."""
+    """Set a field of a model, even if it is frozen."""
     if isinstance(model, Struct):
-        msgspec.structs.force_setattr(model, name, part)
+        force_setattr(model, name, part)
     elif is_base_model(model) and name in (model.model_extra or ()):
         model.model_extra[name] = part
     else:

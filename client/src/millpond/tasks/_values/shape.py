@@ -29,7 +29,13 @@ class Shape(Struct, frozen=True, omit_defaults=True):
     ignores_annotation: bool = False
     """Whether the value did not fit its function's annotation."""
     is_untyped: bool = False
-    """Whether this is an argument for a parameter without an annotation, which keeps its types."""
+    """As `is_repeated`, for a parameter without an annotation. If it gains one, the release before this one
+    then lets that annotation decide.
+    """
+    is_repeated: bool = False
+    """Whether `copy` has the value's own JSON, so that only its shape is needed. The release before this one
+    restores the types of an argument or a result only from a copy.
+    """
     is_by_pydantic: bool = False
     """Whether a step's result was written by an annotation that only Pydantic can follow."""
     lost: str = ""
@@ -49,15 +55,12 @@ class StoredValue(NamedTuple):
     shape: Raw = NULL
 
 
-Tell = Callable[[str], None]
-"""Takes a text that says how a value has not arrived as it was sent."""
-
 decode_shape: Final[Callable[[Raw], Shape | None]] = json.Decoder(Shape | None).decode
 
 
-def names_class(shape: Shape | None) -> bool:
-    """Whether restoring a value would take a class of the program, which a sender must not choose."""
+def type_names(shape: Shape | None) -> set[str]:
+    """Return the types that a shape names at any depth, except in copies. JSON loses no `str`."""
     if shape is None:
-        return False
-    parts = [shape.each, shape.copy and shape.copy[1], *shape.parts.values()]
-    return any(":" in name for name in (shape.type, *shape.keys)) or any(map(names_class, parts))
+        return set()
+    parts = map(type_names, (shape.each, *shape.parts.values()))
+    return {shape.type, *shape.keys}.union(*parts) - {"", "str"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import marshal
 import math
 from collections.abc import Mapping
 from contextlib import suppress
@@ -16,43 +17,47 @@ from msgspec.structs import replace
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._serde.arrays import is_numpy, layout_of, to_plain, with_layout
+from millpond._serde.core_schemas import written_field
+from millpond._serde.fields import MISSING, has_fields, is_base_model, parts_of
 from millpond._serde.nested_times import with_plain_times
-from millpond._serde.round_trips import is_other_model
+from millpond._serde.pairs import paired_parts, read_back, with_sorted_sets
 from millpond._serde.strings import is_string_like
 from millpond._serde.typed_json import Json
+from millpond._serde.value_changes import both_values, is_other_model
 from millpond.tasks._values.annotations import (
     BEYOND_EQUALITY,
     OPEN,
+    annotation_of,
     converter_for,
     converter_of,
     has_part,
+    is_plain_json,
     needs_pydantic,
 )
 from millpond.tasks._values.classes import (
     FROM_PLAIN,
+    HANDLES,
     PLAIN,
     SCALARS,
+    ClassMissing,
     Unstorable,
     encode_any,
-    is_base_model,
     is_described_by_class,
     kind_of,
     name_of_class,
-    parts_of,
     set_field,
     type_name,
 )
-from millpond.tasks._values.restoring import Reader, arrives_as, converted, restored_value
-from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, Tell
+from millpond.tasks._values.restoring import arrives_as, converted, own_value, received_value, restored_value
+from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, type_names
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.time_subclasses import plain_time
 
 _HOOKS: Final = ("__pydantic_validator__", "__post_init__", "__attrs_attrs__")
 """A class with one of these attributes may change its fields when it is read."""
 _SAME: Final = Shape()
-_TOO_LARGE: Final = Shape(
-    differs="it is too large to be sent with its type information; send less, or raise value_bytes_max"
-)
+TOO_LARGE: Final = "it is too large to be sent with its type information; send less, or raise value_bytes_max"
+_SETS: Final = frozenset(("set", "frozenset"))
 _ERRORS: Final = (TypeError, ValueError, ArithmeticError, RecursionError, InvalidRecord)
 """What encoding and decoding raise."""
 
@@ -101,10 +106,10 @@ def _stored_by_pydantic(value: object, converter: Json[Any]) -> StoredValue:
 def copy_of(value: object) -> tuple[Raw, Shape | None]:
     """Return the JSON and the shape from which a value is made without an annotation. Raises Unstorable."""
     try:
-        data = encode_any(value)
-        return Raw(data), _Comparison(is_open=True, keeps_types=True).shape_of(value, json.decode(data))
+        data, shape = _Comparison(is_open=True, keeps_types=True).of_json(value, encode_any(value))
     except _ERRORS as error:
         raise Unstorable(str(error)) from None
+    return Raw(data), shape
 
 
 def lost_value(value: object, reason: str) -> Shape:
@@ -112,73 +117,166 @@ def lost_value(value: object, reason: str) -> Shape:
     return Shape(name_of_class(type(value)), lost=reason)
 
 
-def sent_value(value: object, converter: Json[Any], tell: Tell) -> tuple[bytes, Shape | None]:
-    """Return the JSON and the shape of an argument or of a task's result, and tell what its reader will miss.
-    Raises InvalidRecord.
+def sent_value(
+    value: object, converter: Json[Any], *, keeps_enums: bool = False
+) -> tuple[bytes, Shape | None]:
+    """Return the JSON and the shape of an argument. Raises InvalidRecord for one that does not fit its
+    annotation, and Unstorable for one that would not arrive as it is.
     """
-    data, read, is_equal = converter._round_trip(value)  # noqa: SLF001 - not for users
-    if is_equal and (type(read) in SCALARS or not has_part(converter, BEYOND_EQUALITY)):
+    is_open = has_part(converter, OPEN)
+    data, read, is_equal = converter._round_trip(value, keeps_floats=is_open)  # noqa: SLF001 - not for users
+    if is_equal and _has_same_types(value, read, converter):
         return data, None
-    shape = _shape_of_sent(value, read, is_open=has_part(converter, OPEN))
-    if shape is not None:
-        Reader(tell, keeps_types=False).restored(read, shape)
-    return data, shape
+    comparison = _Comparison(is_open=is_open, keeps_types=False, keeps_enums=keeps_enums)
+    try:
+        shape = comparison.shape_of(value, read)
+        names = comparison.names
+        if comparison.may_be_rejected or (names - {"tuple"} and annotation_of(converter) is not Any):
+            received_value(converter.decode(data), shape, converter, is_strict=True)
+        if shape is None or is_equal or names <= {"tuple"}:
+            return data, shape
+        if is_plain_json(converter):
+            shape = Shape(copy=(Raw(data), shape), is_repeated=names.isdisjoint(_SETS))
+        else:
+            shape = _with_copies(converter.decode(data), shape)
+        # A unique key and a digest must not depend on the order of hashes.
+        return data if names.isdisjoint(_SETS) else with_sorted_sets(value, data), shape
+    except Exception as error:  # the validators of the program's models may raise anything
+        raise Unstorable(f"{error!s:.400}") from None
+
+
+def _has_same_types(value: Any, read: object, converter: Json[Any]) -> bool:
+    """Whether a value that equals what was read certainly needs no shape."""
+    if not is_plain_json(converter):
+        return type(read) in SCALARS or not has_part(converter, BEYOND_EQUALITY)
+    try:
+        marshal.dumps(value)  # the fastest search for subclasses of the built-in types, such as a Counter
+    except ValueError:
+        return False
+    return True
+
+
+def _with_copies(read: Any, shape: Shape) -> Shape:
+    """Put a copy of each part that needs a type into its shape: see `Shape.is_repeated`.
+
+    A copy with a set is needed by every reader, since the value's own JSON has its items in another order.
+    """
+    names = type_names(shape)
+    if names <= {"tuple"}:
+        return shape
+    if is_plain(read):
+        return Shape(copy=(Raw(encode(read)), shape), is_repeated=names.isdisjoint(_SETS))
+    if shape.keys or shape.type not in ("", "tuple", NUMPY):
+        return Shape(copy=copy_of(own_value(read, shape)))
+    shapes = ((label, part, shape.each or shape.parts.get(label)) for label, part in parts_of(read).items())
+    return replace(
+        shape, each=None, parts={label: _with_copies(part, it) for label, part, it in shapes if it}
+    )
+
+
+def is_plain(value: Any) -> bool:
+    """Whether a value is plain JSON, if a tuple counts as an array."""
+    if isinstance(value, dict):
+        return all(type(key) is str for key in value) and all(map(is_plain, value.values()))
+    if isinstance(value, list | tuple):
+        return all(map(is_plain, value))
+    return type(value) in SCALARS and (type(value) is not float or math.isfinite(value))
+
+
+def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple[bytes, Raw]:
+    """Return the JSON and the shape of a task's result. Raises InvalidRecord.
+
+    The job's work is done, and nobody may read its result. So one that its annotation cannot restore gets a
+    copy with its types, and if that is impossible too, only its readers get an error.
+    """
+    reason = TOO_LARGE
+    try:
+        data, shape = sent_value(value, converter, keeps_enums=True)
+        encoded = shape_beside(data, shape, bytes_max)
+    except Unstorable as error:
+        data, _, _ = converter._round_trip(value, keeps_floats=True)  # noqa: SLF001 - not for users
+        try:
+            encoded = shape_beside(data, Shape(copy=copy_of(value)), bytes_max)
+        except Unstorable:
+            encoded, reason = None, str(error)
+    if encoded is None:
+        is_equal = not _differ(value, converter.decode(data)) and is_plain_json(converter)
+        encoded = NULL if is_equal else Raw(encode(lost_value(value, reason)))
+    return data, encoded
 
 
 def sent_to_job(value: object, bytes_max: int = VALUE_BYTES_MAX) -> tuple[bytes, Raw]:
     """Return the JSON and the shape of a signal or a message. Only its reader knows the annotation, and so
     whether a part is lost. Raises InvalidRecord and TypeError.
     """
-    data = converter_for(value).encode(value)
-    return data, shape_beside(data, _shape_of_sent(value, json.decode(data), is_open=True), bytes_max)
+    data, _, _ = converter_for(value)._round_trip(value, keeps_floats=True)  # noqa: SLF001 - not for users
+    try:
+        data, shape = _Comparison(is_open=True, keeps_types=False).of_json(value, data)
+    except Exception as error:  # the validators of the program's models may raise anything
+        shape = Shape(differs=f"{error!s:.200}")
+    encoded = shape_beside(data, shape, bytes_max)
+    return data, Raw(encode(Shape(differs=TOO_LARGE))) if encoded is None else encoded
 
 
-def shape_beside(data: bytes, shape: Shape | None, bytes_max: int, tell: Tell | None = None) -> Raw:
-    """Encode the shape of a value that is sent as `data`. The two share the bound of a value's size."""
-    if shape is None:
+def shape_beside(data: bytes, shape: Shape | None, bytes_max: int) -> Raw | None:
+    """Encode the shape of a value that is sent as `data`. None: the shape makes the value too large."""
+    if shape is None or len(data) > bytes_max:  # the caller rejects such a value
         return NULL
     encoded = encode(shape)
-    if len(data) + len(encoded) <= bytes_max:
-        return Raw(encoded)
-    if tell is not None and len(data) <= bytes_max:
-        tell(_TOO_LARGE.differs)
-    return Raw(encode(_TOO_LARGE))
-
-
-def _shape_of_sent(sent: object, read: object, *, is_open: bool) -> Shape | None:
-    """Return the shape of a value that is sent, whether or not it can arrive as it is."""
-    try:
-        return _Comparison(is_open=is_open, keeps_types=False).shape_of(sent, read)
-    except Exception as error:  # the validators of the program's models may raise anything
-        return Shape(differs=f"{error!s:.200}")
+    return Raw(encoded) if len(data) + len(encoded) <= bytes_max else None
 
 
 class _Comparison:
     """Compares a value with what was read from its JSON."""
 
-    def __init__(self, *, is_open: bool, keeps_types: bool) -> None:
+    def __init__(self, *, is_open: bool, keeps_types: bool, keeps_enums: bool = False) -> None:
         self._is_open = is_open
         """Whether a part may have been read without a type. Otherwise the annotation converts all parts."""
         self._keeps_types = keeps_types
-        """Whether the reader makes the types that the shape names."""
+        """Whether the reader makes any class that the shape names."""
+        self._keeps_enums = keeps_enums or keeps_types
+        """Otherwise a member of a string or integer enum, such as a Django choice, stands for its value."""
         self._converted_models = 0
         """How many parts the annotation has turned into a model of another class."""
+        self.names: set[str] = set()
+        """The types that the shapes name, as `type_names` finds them."""
+        self.may_be_rejected = False
+        """Whether the shapes have more than standard types and details, which any open annotation allows."""
+
+    def of_json(self, sent: object, data: bytes) -> tuple[bytes, Shape | None]:
+        """Return the JSON and the shape of a value that is read without an annotation."""
+        return read_back(sent, data, lambda data: self.shape_of(sent, json.decode(data)))
+
+    def _named(self, name: str) -> str:
+        if name != "str":
+            self.names.add(name)
+        self.may_be_rejected |= ":" in name
+        return name
+
+    def _name_of(self, kind: type) -> str:
+        return self._named(type_name(kind, must_be_found=self._keeps_types))
+
+    def _plain(self, sent: Any) -> object:
+        is_choice = not self._keeps_enums and isinstance(sent, Enum) and isinstance(sent, str | int)
+        return sent.value if is_choice else plain_time(sent)
 
     def shape_of(self, sent: Any, read: Any) -> Shape | None:
         """Return the difference of the two, or None if there is none. It changes `read`."""
-        if type(sent) is type(read) and type(sent) in SCALARS:
+        if type(sent) is type(read) and (type(sent) in SCALARS or _is_same_json(sent, read)):
             return None
-        sent = plain_time(sent)
+        sent = self._plain(sent) if type(read) in SCALARS else plain_time(sent)
         if is_numpy(type(sent)):
             return self._of_numpy(sent, read)
         is_nan_or_infinite = isinstance(sent, float) and not math.isfinite(sent)
         if self._is_open and is_nan_or_infinite and read is None:  # JSON has null for those
-            return Shape("float", str(sent))
+            return Shape(self._named("float"), str(sent))
 
         name = differs = ""
         if self._is_open and _has_lost_type(sent, read):
             kind = kind_of(sent)
-            name = type_name(kind, must_be_found=self._keeps_types)
+            name = self._name_of(kind)
+            if name in HANDLES:
+                return Shape(name)
             if kind in (tuple, set, frozenset):
                 sent = list(sent)
             elif self._keeps_types and kind not in FROM_PLAIN and needs_pydantic(converter_of(kind)):
@@ -187,21 +285,21 @@ class _Comparison:
                 read = converted(read, kind)
         elif type(sent) is not type(read) and is_described_by_class(type(read)):
             self._converted_models += 1
-            if self._keeps_types and isinstance(sent, type(read)):
-                with suppress(Unstorable):
-                    return Shape(copy=copy_of(sent))
             if isinstance(sent, type(read)) or is_other_model(sent, read):
+                self.may_be_rejected = True
                 differs = arrives_as(type(sent).__name__, read)
+        if differs and self._keeps_types:
+            with suppress(Unstorable):
+                return Shape(copy=copy_of(sent))
         # JSON keeps a time's offset, but not the name of its zone.
         if isinstance(sent, datetime) and isinstance(sent.tzinfo, ZoneInfo) and isinstance(read, datetime):
             return Shape(name, sent.tzinfo.key or "")
         if self._is_open and isinstance(read, set | frozenset) and read != set(sent):
-            raise Unstorable("the items of a set would change their types")
+            self.may_be_rejected = True  # the items of a set have no labels, so only a copy keeps their types
+            return Shape(copy=copy_of(sent))
 
-        if isinstance(read, dict | list | tuple):
-            shape = self._of_items(sent, read, name)
-        else:
-            shape = self._of_fields(sent, read, name)
+        of_parts = self._of_items if isinstance(read, dict | list | tuple) else self._of_fields
+        shape = of_parts(sent, read, name)
         if differs:
             return replace(shape, differs=differs)
         return None if shape == _SAME else shape
@@ -212,51 +310,43 @@ class _Comparison:
             return None
         layout = layout_of(sent)
         is_kept = encode(to_plain(with_layout(read, layout))) == encode(to_plain(sent))
-        return Shape(NUMPY, layout) if is_kept else None
+        return Shape(self._named(NUMPY) if type(read) is list else NUMPY, layout) if is_kept else None
 
     def _of_items(self, sent: Any, read: Any, name: str) -> Shape:
         """Return the shape of a container. `name` is its `Shape.type`."""
         keys: tuple[str, ...] = ()
-        read_parts = parts_of(read)
-        if not (isinstance(sent, Mapping) and isinstance(read, dict)):
-            sent_parts = parts_of(sent)
-        elif all(type(key) is str for key in sent):  # an annotation may have left some out
-            sent_parts = dict(sent)
-        elif len(sent) == len(read):  # JSON has changed the keys, so the items are paired by position
-            sent_parts = dict(zip(read_parts, sent.values(), strict=True))
+        if isinstance(sent, Mapping) and isinstance(read, dict) and not all(type(key) is str for key in sent):
+            if len(sent) != len(read):
+                raise Unstorable("two keys of a dict have the same JSON form")
             if self._is_open and all(type(key) is str for key in read):
-                keys = tuple(type_name(kind_of(key), must_be_found=self._keeps_types) for key in sent)
+                keys = tuple(self._name_of(kind_of(self._plain(key))) for key in sent)
                 keys = keys[:1] if len(set(keys)) == 1 else keys
-        else:
-            raise Unstorable("two keys of a dict have the same JSON form")
-
-        shapes = {
-            label: self.shape_of(sent_parts[label], part)
-            for label, part in read_parts.items()
-            if label in sent_parts
-        }
+        pairs = paired_parts(sent, read).items()
+        shapes = {label: self.shape_of(*pair) for label, pair in pairs if pair[1] is not MISSING}
         first = next(iter(shapes.values()), None)
-        is_uniform = len(shapes) == len(read_parts) > 1 and all(shape == first for shape in shapes.values())
+        is_uniform = len(shapes) == len(read) > 1 and all(shape == first for shape in shapes.values())
         if is_uniform:
             return Shape(name, each=first, keys=keys)
         return Shape(name, parts={label: shape for label, shape in shapes.items() if shape}, keys=keys)
 
     def _of_fields(self, sent: Any, read: Any, name: str) -> Shape:
         """Return the shape of a model, or of a value without parts. `name` is its `Shape.type`."""
-        sent_parts = parts_of(sent)
+        if not has_fields(type(read)):
+            return Shape(name)
         has_hook = isinstance(sent, type(read)) and any(hasattr(read, hook) for hook in _HOOKS)
         parts: dict[str, Shape] = {}
-        for field, part in parts_of(read).items():
-            if field not in sent_parts:
-                continue
-            if not self._keeps_types and isinstance(sent_parts[field], Enum) and _uses_enum_values(read):
+        for field, (sent_part, part) in paired_parts(sent, read).items():
+            is_value = not self._keeps_types and isinstance(sent_part, Enum) and _uses_enum_values(read)
+            if part is MISSING or is_value:
                 continue
             converted_before = self._converted_models
-            may_be_changed = has_hook and _differ(sent_parts[field], part)
-            shape = self.shape_of(sent_parts[field], part)
+            may_be_changed = has_hook and _differ(sent_part, part)
+            shape = self.shape_of(sent_part, part)
             if may_be_changed and converted_before == self._converted_models:
-                set_field(read, field, Reader(keeps_types=False).restored(part, shape))
-                shape = _undoing_of_change(sent, read, field) or shape
+                with suppress(ClassMissing):  # a sender's class need not be found
+                    set_field(read, field, own_value(part, shape))
+                if undoing := _undoing_of_change(sent, read, field):
+                    shape, self.may_be_rejected = undoing, True
             if shape is not None:
                 parts[field] = shape
         if is_base_model(sent) and is_base_model(read):
@@ -264,6 +354,14 @@ class _Comparison:
                 name, parts=parts, unset=tuple(sorted(read.model_fields_set - sent.model_fields_set))
             )
         return Shape(name, parts=parts)
+
+
+def _is_same_json(sent: Any, read: Any) -> bool:
+    """Whether two dicts or lists are certain to have the same parts, of the same built-in types."""
+    try:  # far faster than a walk in Python; version 2 does not depend on which objects are shared
+        return type(sent) in (dict, list) and marshal.dumps(sent, 2) == marshal.dumps(read, 2)
+    except ValueError:
+        return False
 
 
 def _differ(sent: object, read: object) -> bool:
@@ -278,24 +376,23 @@ def _undoing_of_change(sent: Any, read: Any, field: str) -> Shape | None:
     part = getattr(sent, field)
     if not is_base_model(sent) and type(part) is not type(getattr(read, field)):
         return None  # the annotation has converted it
-    written = _json_of_field(sent, field)
-    if written == _json_of_field(read, field):
+    written, again = _json_of_field(sent, field), _json_of_field(read, field)
+    if written == again:
         return None
     with suppress(Unstorable):
         copy = copy_of(part)
         if bytes(copy[0]) in written:  # what a serializer hides must not travel in the shape
             return Shape(copy=copy)
-    return Shape(differs="its class converts it again; make the validator keep a value that it has converted")
+    remedy = "its class converts it again; make the validator keep a value that it has converted"
+    return Shape(differs=f"{both_values(written.decode(), again.decode())}: {remedy}")
 
 
 def _json_of_field(model: Any, field: str) -> bytes:
-    if not is_base_model(model):
-        with suppress(*_ERRORS):
-            return encode_any(getattr(model, field))
-        return b""
-    only = None if model.__pydantic_root_model__ else {field}
-    text: str = model.model_dump_json(include=only, by_alias=True, round_trip=True, warnings=False)
-    return text.encode()
+    if is_base_model(model):
+        return written_field(type(model), model, field)
+    with suppress(*_ERRORS):
+        return encode_any(getattr(model, field))
+    return b""
 
 
 def _has_lost_type(sent: Any, read: Any) -> bool:
