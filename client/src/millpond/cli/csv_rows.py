@@ -1,4 +1,8 @@
-"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of strings."""
+"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of strings.
+
+A delimiter *fits* if strict parsing of a sample gives the header and its rows the same width, above one, and
+no line above the header could be the header itself. Exactly one has to fit, unless none splits any row.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import io
 import re
 from collections import Counter
 from inspect import GEN_CLOSED, getgeneratorstate
-from itertools import groupby
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from msgspec import json
@@ -17,6 +21,8 @@ from millpond.cli.output import counted
 DELIMITERS: Final = ",;\t|"
 SAMPLE_LINES: Final = 100
 """The delimiter and the header are chosen from this many lines."""
+_SHORT_ROW_BYTES: Final = 1 << 16
+"""A longer unfinished row is parsed again only when it has doubled, so an open quote takes linear time."""
 _NUMBER: Final = re.compile(r"[-+]?\d[\d.,:/ TZ+-]*")
 """Matches a cell that looks like a number, a date or a time, and so not like a column's name."""
 
@@ -44,9 +50,11 @@ class CsvRows:
         """Why the next row cannot be read."""
         csv.field_size_limit(row_bytes_max)
         self._row_bytes_max = row_bytes_max
-        self._text = ""
+        self._unread = bytearray()
+        self._parsed_bytes = 0
+        """How much of `_unread` the last attempt has parsed without finding the end of a row."""
         self._lines = 0
-        """How many lines came before `_text`."""
+        """How many lines came before `_unread`."""
         self._delimiter = delimiter or ""
         self._is_spaced = False
         """Whether a space follows each delimiter, and belongs to no cell."""
@@ -63,12 +71,14 @@ class CsvRows:
 
     def feed(self, piece: bytes) -> list[bytes]:
         """Return the rows that end in this piece. Sets `wrong` at the first invalid one."""
-        self._text += piece.decode()
-        is_too_long = len(self._text) > self._row_bytes_max
-        if not self._names and self._text.count("\n") < SAMPLE_LINES and not is_too_long:
+        self._unread += piece
+        is_too_long = len(self._unread) > self._row_bytes_max
+        if _SHORT_ROW_BYTES < self._parsed_bytes > len(self._unread) / 2 and not is_too_long:
             return []
-        rows = self._convert(is_end=False)
-        if self.wrong is None and len(self._text) > self._row_bytes_max:
+        has_sample = self._names or self._unread.count(b"\n") >= SAMPLE_LINES or is_too_long
+        rows = self._convert(is_end=False) if has_sample else []
+        self._parsed_bytes = len(self._unread)
+        if self.wrong is None and len(self._unread) > self._row_bytes_max:
             self.wrong = f"is longer than {self._row_bytes_max:,} bytes; a quote may not be closed"
         return rows
 
@@ -77,13 +87,15 @@ class CsvRows:
         return self._convert(is_end=True)
 
     def _convert(self, *, is_end: bool) -> list[bytes]:
-        lines = io.StringIO(self._text, newline="\n").readlines()
+        lines = io.StringIO(self._unread.decode(), newline="\n").readlines()
         unfinished = "" if is_end or not lines or lines[-1].endswith("\n") else lines.pop()
-        if not self._names:
+        while lines and not self._names:
             del lines[: self._read_header(lines[:SAMPLE_LINES])]
         found, taken = [], 0
         unread = (line for line in lines)
-        reader = csv.reader(unread, delimiter=self._delimiter, skipinitialspace=self._is_spaced, strict=True)
+        reader = csv.reader(
+            unread, delimiter=self._delimiter or ",", skipinitialspace=self._is_spaced, strict=True
+        )
         try:
             for cells in reader:
                 if row := self._object_of(cells):
@@ -96,7 +108,8 @@ class CsvRows:
                 self.wrong = (
                     f"is not CSV: {reason} in the row that begins in line {self._lines + taken + 1:,}"
                 )
-        self._text, self._lines = "".join(lines[taken:]) + unfinished, self._lines + taken
+        self._unread = bytearray("".join(lines[taken:]) + unfinished, "utf-8")
+        self._lines += taken
         return found
 
     def _object_of(self, cells: list[str]) -> dict[str, str] | None:
@@ -114,12 +127,17 @@ class CsvRows:
 
     def _read_header(self, sample: list[str]) -> int:
         """Choose the delimiter and the header, and return the number of lines up to the header's end."""
-        self._delimiter = delimiter = self._delimiter or _delimiter_of(sample)
-        rows = _rows_of(sample, delimiter)
-        if not (used := {column for row in rows for column in row.filled}):
+        delimiter = self._delimiter or _delimiter_of(sample)
+        try:
+            rows = _rows_of(sample, delimiter)
+            header = _header_of(rows, is_delimiter_given=bool(self._delimiter))
+        except csv.Error as error:
+            raise ValueError(f"cannot be read: {error}") from None
+        if header is None:
             self._lines += len(sample)
             return len(sample)
-        header = _header_of(rows, used)
+        self._delimiter = delimiter
+        used = {column for row in rows for column in row.filled}
         self._skipped = sum(bool(row.filled) for row in rows[: rows.index(header)])
         self._header = header.cells
         self._names = {column: header.cells[column].strip() or "column 1" for column in sorted(used)}
@@ -133,58 +151,66 @@ class CsvRows:
 
 
 def _rows_of(sample: list[str], delimiter: str) -> list[_Row]:
-    reader = csv.reader(sample, delimiter=delimiter, skipinitialspace=True)
+    """Return the rows that end in the sample. Raises csv.Error."""
+    unread = (line for line in sample)
+    reader = csv.reader(unread, delimiter=delimiter, skipinitialspace=True, strict=True)
     rows: list[_Row] = []
-    for cells in reader:
-        rows.append(_Row(rows[-1].end if rows else 0, reader.line_num, cells))
+    try:
+        for cells in reader:
+            rows.append(_Row(rows[-1].end if rows else 0, reader.line_num, cells))
+    except csv.Error as error:
+        if getgeneratorstate(unread) != GEN_CLOSED or not any(row.filled for row in rows):
+            raise csv.Error(f"{error} in line {reader.line_num}") from None
     return rows
 
 
 def _delimiter_of(sample: list[str]) -> str:
-    """Return the delimiter that splits the most consecutive rows. Raises ValueError if two do."""
-    runs = {}
+    """Return the one delimiter that fits. Raises ValueError."""
+    fitting, causes = [], {}
     for delimiter in DELIMITERS:
-        are_split = (len(row.cells) > 1 for row in _rows_of(sample, delimiter) if row.cells)
-        runs[delimiter] = max((sum(run) for _, run in groupby(are_split)), default=0)
-    first, *others = [delimiter for delimiter, run in runs.items() if run == max(runs.values())]
-    if runs[first] < 2:  # there is one column, or no row below the header
-        return ","
-    if others:
-        raise ValueError(
-            f"cannot be read: cells may be separated by {first!r} or {others[0]!r}; pass --delimiter"
-        )
-    return first
+        try:
+            rows = _rows_of(sample, delimiter)
+            if any(len(row.cells) > 1 for row in rows) and _header_of(rows, is_delimiter_given=False):
+                fitting.append(delimiter)
+        except csv.Error as error:
+            causes[delimiter] = error
+    if len(fitting) == 1 or not (fitting or causes):
+        return fitting[0] if fitting else ","
+    if fitting:
+        cause = f"cells may be separated by {fitting[0]!r} or {fitting[1]!r}"
+    else:
+        usual = max(causes, key="".join(sample).count)
+        cause = f"with {usual!r} as the delimiter, {causes[usual]}"
+    raise ValueError(
+        f"cannot be read: {cause}. Fix that, or pass --delimiter (for one column, any that no cell has)"
+    )
 
 
-def _header_of(rows: list[_Row], used: set[int]) -> _Row:
-    """Return the first row that fills every column in use. Raises ValueError if that may be a row of data.
+def _header_of(rows: list[_Row], *, is_delimiter_given: bool) -> _Row | None:
+    """Return the first row that fills every column in use, or None if all are blank. Raises csv.Error.
 
     Only the first of several columns needs no name, since that is how an index is exported.
     """
-    named = used - {0} or used
-    header = next((row for row in rows if row.filled >= named), None)
+    if not (used := {column for row in rows for column in row.filled}):
+        return None
+    header = next((row for row in rows if row.filled >= (used - {0} or used)), None)
     if header is None:
-        raise ValueError("cannot be read: no row has a name for each column; add the missing names")
-    above, below = rows[: rows.index(header)], rows[rows.index(header) + 1 :]
-    for row in reversed(above):
-        if not row.filled:
-            break
-        if len(row.filled) >= max(2, len(used) / 2):
-            raise ValueError(
-                f"cannot be read: line {header.start + 1} has more cells than line {row.start + 1}. Name each"
-                " column in the header, or put an empty row between a title and the header"
+        raise csv.Error("no row has a name for each column")
+    at = rows.index(header)
+    if sum(len(row.filled) > 1 for row in rows[:at]) > 1 and not any(row.filled for row in rows[at + 1 :]):
+        raise csv.Error(f"line {header.start + 1} has more cells than the rows above it")
+    for row in takewhile(lambda row: row.filled, reversed(rows[:at])):
+        if len(row.filled) > 1 or (len(row.cells) == 1 and not is_delimiter_given):
+            raise csv.Error(
+                f"line {row.start + 1} may be the header, or a title that needs an empty row below it,"
+                f" but line {header.start + 1} has more cells"
             )
-    if _NUMBER.fullmatch(first := header.cells[min(header.filled)].strip()) and 0 in header.filled:
-        raise ValueError(
-            f"cannot be read: line {header.start + 1} is the first to fill each column, but begins with"
-            f" {first!r}; put a row with a name for each column above it"
-        )
-    titles = sum(bool(row.filled) for row in above)
-    are_split = [len(row.cells) > 1 for row in below if row.filled]
-    heads_a_table = sum(are_split) > len(are_split) / 2
-    if titles and titles + len(are_split) > 1 and not heads_a_table:
-        raise ValueError(
-            f"cannot be read: line {header.start + 1} may be a header below a title, or data with too many"
-            " cells. Remove the title, or fix that line; for one column, pass a --delimiter that no cell has"
+    for row in () if is_delimiter_given else rows[at:]:
+        if row.filled and len(row.cells) != len(header.cells):
+            cells = counted(len(row.cells), "cell")
+            raise csv.Error(f"line {row.start + 1} has {cells}, and the header {len(header.cells)}")
+    if _NUMBER.fullmatch(first := header.cells[0].strip()):
+        raise csv.Error(
+            f"the header in line {header.start + 1} would begin with {first!r}, so it may be missing"
         )
     return header

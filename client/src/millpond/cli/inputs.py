@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import io
 import json
+from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
 import click
@@ -34,6 +35,25 @@ def read_text(file: BinaryIO, bytes_max: int | None = None, *, advice: str = "")
         return text_of(data)
     except NotText as error:
         raise click.UsageError(f"{name}: {error}") from None
+
+
+def check_name_fits_lines(file: str) -> None:
+    """Raise UsageError if a file's name says that its lines are not its records."""
+    path = Path(file)
+    suffix = path.suffix.lower()
+    if suffix == ".csv":
+        raise click.UsageError(f"{file} is CSV: pass --input csv for its rows, or --input lines")
+    if suffix == ".parquet":
+        raise click.UsageError(f"{file} is Parquet: convert it to JSON Lines or CSV, or pass --input file")
+    if suffix == ".json" and path.is_file():  # a pipe can be read only once
+        with path.open("rb") as opened:
+            start = opened.read(RECORD_BYTES_MAX)
+        line = start.decode(json.detect_encoding(start), "replace").lstrip().partition("\n")[0]
+        if line and not _is_one_value(line):
+            raise click.UsageError(
+                f"the lines of {file} are not JSON values: pass --input json-values for the elements of an"
+                " array, --input json for records with keys, --input file for one record, or --input lines"
+            )
 
 
 class _Splitter(Protocol):
@@ -100,7 +120,7 @@ class Input:
         return bytes(start)
 
 
-def _is_one_value(line: bytearray) -> bool:
+def _is_one_value(line: bytearray | str) -> bool:
     """Whether a line is a whole JSON value. It may have NaN, as every other line may."""
     try:
         json.loads(line)
@@ -135,6 +155,9 @@ class _Decoder:
             text = self._decoder.decode(piece, is_end).encode()
         except UnicodeDecodeError as error:
             raise NotText.of(error, self._lines) from None
+        if (at := text.find(0)) >= 0:
+            line = self._lines + text.count(b"\n", 0, at) + 1
+            raise NotText(f"line {line:,} has a NUL byte, so it is not text; convert it")
         self._lines += text.count(b"\n")
         return text
 

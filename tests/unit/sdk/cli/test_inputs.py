@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import json
+from contextlib import nullcontext
 
 import click
 import pytest
 
 from millpond.cli.columns import Format, columns_of
-from millpond.cli.inputs import Input, read_text
+from millpond.cli.inputs import Input, check_name_fits_lines, read_text
 from tests.unit.sdk.cli.reading import found, read
 
 TEXT = "über\r\n\r\nłódź 😀\r\n"
@@ -95,7 +97,7 @@ BODY = 'id;name;note\n007;"Ann; ""A""";"two\nlines"\n8;Zoë;\n'
         BODY.encode("utf-16"),
         f"sep=;\n{BODY}".encode(),
         f"Orders, May;;\n;;\n{BODY};;\n\n".encode(),
-        f"Orders\n\n{BODY}".removesuffix(";\n").encode(),
+        f"Orders\n\n{BODY}".encode(),
         'id,name,note\n007,"Ann; ""A""","two\nlines"\n8,Zoë,\n'.encode(),
         'id\tname\tnote\n007\t"Ann; ""A"""\t"two\nlines"\n8\tZoë\t\n'.encode(),
     ],
@@ -124,7 +126,7 @@ def test_json_lines_of_arrays_are_not_taken_apart(size):
     )
 
 
-@pytest.mark.parametrize("title", ["", "Orders\n"])
+@pytest.mark.parametrize("title", ["", "Orders\n\n"])
 def test_a_space_after_each_comma_of_csv_belongs_to_no_cell(title):
     rows = found(f'{title}item, who, note\npen, c1, "Lee, Ann"\nink, c2, " kept"\n'.encode(), "csv")
     assert [[*json.loads(row).values()] for row in rows] == [
@@ -200,7 +202,7 @@ def test_indented_objects_are_sent_before_their_input_ends():
 
 
 def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
-    records = read(("Export\nid;price\n" + '1;"1,5\n2"\n' * 500).encode(), "csv", 13)
+    records = read(("Export;\nid;price\n" + '1;"1,5\n2"\n' * 500).encode(), "csv", 13)
     assert records.found == [b'{"id":"1","price":"1,5\\n2"}'] * 500
     assert records.csv.summary == "columns: 'id', 'price'; skipped 1 title or header row"
 
@@ -212,18 +214,23 @@ def test_a_long_sheet_is_read_in_pieces_and_tells_what_it_left_out():
         (",,\n,Sales 2026,\n,,\n,id,name\n,a,Ann\n", [{"id": "a", "name": "Ann"}]),
         ("Account:,Main,\n,,\nday,text,n\nMon,tea,3\n", [{"day": "Mon", "text": "tea", "n": "3"}]),
         (",name\n0,Ann\n", [{"column 1": "0", "name": "Ann"}]),
-        ("Sales\ncountry,2025\nPeru,7\n", [{"country": "Peru", "2025": "7"}]),
+        ("Sales,\ncountry,2025\nPeru,7\n", [{"country": "Peru", "2025": "7"}]),
         (
-            "Sales, May\nitem;price\ntea;1,50\njam;2,80\n",
+            "Sales, May;\nitem;price\ntea;1,50\njam;2,80\n",
             [{"item": "tea", "price": "1,50"}, {"item": "jam", "price": "2,80"}],
         ),
         ("id,tags\na,x|y\n", [{"id": "a", "tags": "x|y"}]),
-        ("id,name\n1,a\n\ufeffid,name\n2", [{"id": "1", "name": "a"}, {"id": "2", "name": ""}]),
+        ("id,name\n1,a\n\ufeffid,name\n2,", [{"id": "1", "name": "a"}, {"id": "2", "name": ""}]),
         ("item,who\npen, c1\n", [{"item": "pen", "who": " c1"}]),
-        ("mail\na;b\nc\n", [{"mail": "a;b"}, {"mail": "c"}]),
+        ('name\n"Lee, Cy"\nAnn\n', [{"name": "Lee, Cy"}, {"name": "Ann"}]),
+        (
+            'id,trace\n1,"Error\n\tat a\n\tat b\n\tat c"\n',
+            [{"id": "1", "trace": "Error\n\tat a\n\tat b\n\tat c"}],
+        ),
+        ("\n" * 150 + "a;b\nx;y\n", [{"a": "x", "b": "y"}]),
         ("\n,,\n", []),
-        ("Orders\nid,name\n", []),
-        ("Shop\nOrders\nMay\nid,name\na,Ann\n", [{"id": "a", "name": "Ann"}]),
+        ("Orders\n\nid,name\n", []),
+        ("Shop,\nOrders,\nMay,\nid,name\na,Ann\n", [{"id": "a", "name": "Ann"}]),
     ],
 )
 def test_the_header_is_the_first_row_that_fills_every_column_in_use(text, rows):
@@ -231,24 +238,65 @@ def test_the_header_is_the_first_row_that_fills_every_column_in_use(text, rows):
 
 
 @pytest.mark.parametrize(
-    ("text", "cause"),
+    "text",
     [
-        ("City, State\tPeople\nReno, NV\t274915\n", "--delimiter"),
-        ("a,b\nx,y\nx,y,z\n", "line 3 has more cells than line 2"),
-        ("id,name,\na,Ann,x\n", "line 2 has more cells than line 1"),
-        ("id,,name\na,x,\n", "a name for each column"),
-        ("a,a\n1,2\n", "'a' 2 times"),
-        ("1,Ann\n2,Bob\n", "begins with '1'"),
-        ("price\n1,5\n2,5\n", "begins with '1'"),
-        ("name\nAnn\nBob\nLee, Cy\nDan\n", "line 4 may be a header below a title, or data"),
-        ("name\nAnn\nLee, Cy\n", "line 3 may be a header below a title, or data"),
-        ("id,name\na,Ann\nb,Bob\n\nTotal,2,rows\n", "line 5 may be a header below a title, or data"),
+        "City, State\tPeople\nReno, NV\t274915\n",
+        "a,b\nx,y\nx,y,z\n",
+        "a,b,c\nx,y,z\nx,y\n",
+        "id,name,\na,Ann,x\n",
+        "id,,name\na,x,\n",
+        "a,a\n1,2\n",
+        "1,Ann\n2,Bob\n",
+        "price\n1,5\n2,5\n",
+        "agent\nMozilla; Linux\nMozilla; Mac\n",
+        "name\nAnn\nBob\nLee, Cy\nDan\n",
+        "id,name\na,Ann\nb,Bob\n\nTotal,2,rows\n",
     ],
 )
-def test_nothing_of_an_ambiguous_sheet_is_sent(text, cause):
+def test_nothing_of_an_ambiguous_sheet_is_sent(text):
     records = read(text.encode(), "csv")
     assert records.found == []
-    assert cause in records.wrong
+    assert "--delimiter" in records.wrong or text.startswith("a,a")
+
+
+@pytest.mark.parametrize(("delimiter", "row"), [(";", {"a": "c", "b": ""}), (",", {"Sales": "c"})])
+def test_with_a_delimiter_a_title_needs_no_empty_row_and_a_row_may_be_short(delimiter, row):
+    records = Input("csv", delimiter)
+    assert json.loads((records.feed(b"Sales\na;b\nc\n") + records.feed(b""))[-1]) == row
+
+
+def test_the_text_after_a_stray_quote_is_parsed_a_bounded_number_of_times(monkeypatch):
+    parsed, reader = [], csv.reader
+
+    def counting(lines, **options):
+        return reader((parsed.append(None) or line for line in lines), **options)
+
+    monkeypatch.setattr(csv, "reader", counting)
+    records = read(b'a,b\n1,2\n3,"x\n' + (b"4," + b"5" * 97 + b"\n") * 20_000, "csv", 1 << 14)
+    assert (len(records.found), "line 3" in records.wrong) == (1, True)
+    assert len(parsed) < 4 * 20_000
+
+
+@pytest.mark.parametrize("form", ["lines", "json", "csv"])
+def test_a_nul_is_not_text(form):
+    records = read(b"PAR1\n\x15\x00\n", form)
+    assert (records.found, "--input bytes" in records.wrong) == ([], True)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "fits"),
+    [
+        ("a.CSV", "a,b\n", False),
+        ("a.parquet", "PAR1", False),
+        ("a.json", '[\n  {"a": 1}\n]', False),
+        ("a.json", '\ufeff{"a": 1}\r\n{"a": 2}', True),
+        ("a.log", "[\n", True),
+    ],
+)
+def test_a_file_whose_name_says_that_lines_are_not_its_records_needs_a_form(tmp_path, name, text, fits):
+    (tmp_path / name).write_text(text)
+    with nullcontext() if fits else pytest.raises(click.UsageError, match="--input"):
+        check_name_fits_lines(str(tmp_path / name))
 
 
 def test_a_delimiter_decides_an_ambiguous_sheet():

@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 
 from millpond.cli.app import Command
 from millpond.cli.columns import Format
 from millpond.cli.hints import described
-from millpond.cli.inputs import FORMS, Input
+from millpond.cli.inputs import FORMS, Input, check_name_fits_lines
 from millpond.cli.output import say
 from millpond.cli.progress import InputBar
 from millpond.cli.scheduling import ScheduleCounts, ScheduledSender, Times, scheduling
@@ -158,6 +159,8 @@ def command(
         delimiter = delimiter.replace("\\t", "\t")
         if form != "csv" or len(delimiter) != 1 or delimiter in '" \r\n':
             raise click.UsageError("--delimiter needs --input csv, and one character, but no quote or space")
+    if click.get_current_context().get_parameter_source("form") is ParameterSource.DEFAULT:
+        check_name_fits_lines(file)
     records = Input(form, delimiter)
     if times is not None and (partition is not None or acks != "all"):
         raise click.UsageError("--partition and --acks cannot be used for scheduled records")
