@@ -369,7 +369,7 @@ def _parse_hold(text: str) -> int | None:
     if not text:
         return None
     if text not in map(str, range(PREVIOUS_LEVEL, FEATURE_LEVEL + 1)):
-        reason = f"must be {PREVIOUS_LEVEL} or {FEATURE_LEVEL}, not {_quote_value(text)}"
+        reason = f"must be the current level, {PREVIOUS_LEVEL} or {FEATURE_LEVEL}, not {_quote_value(text)}"
         raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
     return int(text)
 
