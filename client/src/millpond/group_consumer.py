@@ -62,6 +62,7 @@ from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
+    DeserializationError,
     InvalidRequest,
     MillpondError,
     OffsetOutOfRange,
@@ -225,6 +226,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         )
         self._is_asked = False
         """Whether the program is waiting for records."""
+        self._is_in_loop = False
+        """Whether the latest request came from a loop, and has got a record or a batch."""
         self._read_at = self._now()
         """When the program's latest request for records returned."""
         self._earlier_members: dict[GroupConsumer[Any, Any], float] = {}
@@ -529,6 +532,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._assignment.take_missed()  # this exception already reports the missed commit
             raise
         self._binding.committed_by_program(committed)
+        if what is not None and self._binding.is_auto and self._assignment.covers_records_in_hand(offsets):
+            self._assignment.finish_all()
 
     async def _with_epochs(
         self, offsets: dict[Partition, Position], keys: Mapping[Partition, TopicPartition], deadline: Deadline
@@ -564,6 +569,17 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     # --- records -----------------------------------------------------------------------------------------
 
+    def _begin_loop(self) -> None:
+        """An exception may have ended the last loop, so its record or batch is not finished (rule G7)."""
+        if self._is_in_loop and self._binding.is_auto and not self._closed:
+            self._is_in_loop = False
+            self._put_back()
+
+    def _pass_bad_record(self) -> None:
+        """Let a new loop begin after the record whose DeserializationError the program gets."""
+        self._is_in_loop = False
+        self._interrupt()
+
     async def __anext__(self) -> Record[K, V]:
         # As in `Consumer`, plus a check of the session for each record. `_is_fenced` is written out to save a
         # call.
@@ -574,7 +590,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 raise StopAsyncIteration
             at = reader.at
         if reader.is_raw:
-            return reader.take_raw()
+            try:
+                return reader.take_raw()
+            except DeserializationError:
+                self._pass_bad_record()
+                raise
         reader.at = at + 1
         return reader.records[at]
 
@@ -604,6 +624,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             )
             raise InvalidRequest(reason=reason)
         self._is_asked = True
+        self._is_in_loop = False
         try:
             if not is_claimed:
                 self._reading_task.asks()
@@ -620,6 +641,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._read_at = self._now()
         if result:
             self._assignment.handed_out(what)
+            self._is_in_loop = not is_claimed
         return result
 
     async def _more(self) -> bool:

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import datetime
 from functools import cache, partial
-from typing import Any, Generic, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from millpond import consumer as asyncio_consumer
 from millpond._core.consumer.arrow import ArrowRecords
@@ -103,8 +103,14 @@ class Consumer(Closing, Generic[K, V]):
                 self._thread.finish(put_back)
             raise
 
-    def __iter__(self) -> Self:
-        return self
+    def __iter__(self) -> Iterator[Record[K, V]]:
+        self._begin_loop()
+        return iter(self.__next__, None)  # passing this to another loop, or to `islice`, continues it
+
+    def _begin_loop(self) -> None:
+        if self._inner._has_group:  # noqa: SLF001 - its asyncio counterpart
+            self._check()
+            self._thread.call(self._inner._begin_loop)  # noqa: SLF001 - likewise
 
     def __next__(self) -> Record[K, V]:
         inner = self._inner
@@ -127,6 +133,7 @@ class Consumer(Closing, Generic[K, V]):
                 if not (inner._has_group and inner._is_fenced()) and at < inner._until:  # noqa: SLF001 - likewise
                     reader.at = at + 1
                     if has_failed:
+                        inner._pass_bad_record()  # noqa: SLF001 - likewise
                         raise record
                     return record  # type: ignore[no-any-return]  # it is not the error
             self._check()
@@ -158,6 +165,7 @@ class Consumer(Closing, Generic[K, V]):
             [b'placed', b'paid', b'sent']
             ```
         """
+        self._begin_loop()
         while True:
             self._check()
             batch = self._read_or_put_back(self._inner._next_batch)  # noqa: SLF001 - its asyncio counterpart

@@ -262,6 +262,17 @@ class Assignment:
             self.interrupt()
             self._record_reader.unload_later_batches()
 
+    def covers_records_in_hand(self, offsets: Mapping[Partition, Position]) -> bool:
+        """Whether these offsets end exactly after all records that the program is processing."""
+        in_hand = {
+            partition: cursor for partition, cursor in self.reading.items() if self._is_in_hand(cursor)
+        }
+        return bool(in_hand) and all(
+            partition in offsets
+            and offsets[partition].next_offset == self._record_reader.handed_out_to(cursor)
+            for partition, cursor in in_hand.items()
+        )
+
     def finish_all(self) -> None:
         """Mark all delivered records as processed, including those that the program is still working on."""
         for cursor in self._touched:
