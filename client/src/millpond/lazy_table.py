@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeVar
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.tables.keys.coding import Coding
-from millpond._core.tables.keys.entries import Entry, Write, checked_version, outcomes_of
+from millpond._core.tables.keys.entries import Entry, Write, checked_version, outcomes_of, updating
 from millpond._core.tables.keys.router import LostRound, RoutedCall, check_indexed
 from millpond._runtime.opening import Openable
 from millpond._serde.serdes import Deserializer, Serializer
@@ -21,7 +21,6 @@ from millpond._transport.connection.connection import Connection
 from millpond._transport.tables.keys import KeyStreams
 from millpond.wire.durations import Duration
 from millpond.wire.errors import MillpondError, VersionConflict
-from millpond.wire.keys import ABSENT
 from millpond.wire.needs import Need
 
 __all__ = ["LazyTable"]
@@ -244,7 +243,7 @@ class LazyTable(Openable, Generic[K, V]):
             change: A function that receives the current value, or None if the key does not exist. It returns
                 the new value, or None to delete the key. It is called again after each conflict with another
                 writer.
-            ttl: Seconds until the key expires. None means never, even if the key had a `ttl` before.
+            ttl: Seconds until the key expires. None keeps the key's current expiry.
             timeout: Seconds to wait. None means the client's timeout.
 
         Returns:
@@ -261,9 +260,7 @@ class LazyTable(Openable, Generic[K, V]):
         (entry,) = await self._read([key], None, deadline)
         while True:
             value = change(None if entry is None else entry.value)
-            write = Write(
-                key, value, ABSENT if entry is None else entry.version, None if value is None else ttl
-            )
+            write = updating(key, value, entry, ttl)
             try:
                 await self._write_one(write, deadline)
             except VersionConflict as conflict:

@@ -37,7 +37,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, Refused, decode_own_batch, open_batch
 from millpond._core.producer.batch import PendingBatch
-from millpond._core.producer.draft import current_draft, differs
+from millpond._core.producer.draft import copied, current_draft, differs
 from millpond._core.scopes import entered
 from millpond._core.tables.stored_values import (
     Stored,
@@ -149,11 +149,9 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self._connection = connection
         self._on_change = on_change
         value_serializer, value_deserializer = value_serdes(value_serializer, value_deserializer)
-        hashable: Any = (
-            None
-            if key_deserializer is None
-            else _HashableKeyDeserializer(table_key_deserializer(key_serializer, key_deserializer))
-        )
+        hashable: Any = None
+        if key_serializer is not None or key_deserializer is not None:
+            hashable = _HashableKeyDeserializer(table_key_deserializer(key_serializer, key_deserializer))
         self._reading = Reading.of(hashable, value_deserializer)
         self._reader: TableReader | None = None
         self._changing = reentrant_lock()
@@ -301,6 +299,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         """Set a key's value and wait until the write is durable.
 
         When the call returns, this table contains the value, unless a later change has replaced it.
+        Inside a transaction, it is `transaction.set`, and takes effect with the commit.
 
         Args:
             key: The key to write.
@@ -326,6 +325,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         """Delete a key and wait until the deletion is durable.
 
         When the call returns, the key is gone from this table, unless a later change has set it again.
+        Inside a transaction, it is `transaction.delete`, and takes effect with the commit.
 
         Args:
             key: The key to delete. It does not have to exist.
@@ -365,12 +365,14 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             raise TypeError("a key of a table cannot be None")
         if self._error is not None:
             raise self._error
+        draft = current_draft()
+        if draft is not None and draft.cluster_id == self._connection.view.cluster_id:
+            draft.change_table(self._part, key, copied(value))
+            return
         deadline = self._connection.deadline(timeout)
         where = self._partition_of(key)
         older = self._superseded_of(key) if value is None else ()
         held = self._values.latest.get(key) if self._values.is_read and isinstance(key, Hashable) else None
-        if isinstance(key, Hashable) and (draft := current_draft()) is not None:
-            draft.of(self._part).read.pop(key, None)  # this write would conflict with every attempt
         send = partial(self._producer.send, self.topic, replacing(held, value), key=key)
         ack = await send(partition=where, timeout=deadline.timeout)
         try:

@@ -100,7 +100,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         start: Literal["beginning", "end"] = "beginning",
         stop: Literal["end"] | None = None,
         priorities: Priorities | None = None,
-        on_bad_record: Literal["deliver", "reject"] = "deliver",
+        on_bad_record: Literal["deliver", "reject"] = "reject",
         key_deserializer: Deserializer[K] | None = None,
         value_deserializer: Deserializer[V] | None = None,
     ) -> None:

@@ -30,7 +30,15 @@ from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.keys.ages import Ages, Arrivals
 from millpond_broker.core.keys.entries import NEVER
 from millpond_broker.core.keys.index import KeyIndex, digest_of
-from millpond_broker.core.keys.writes import Round, batch_of, changes_of, current, decide, tombstones
+from millpond_broker.core.keys.writes import (
+    Round,
+    batch_of,
+    changes_of,
+    current,
+    decide,
+    tombstones,
+    with_kept_expiry,
+)
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.partition import Partition, WaitingCaller
 from millpond_broker.replication.preloader import Wake
@@ -438,6 +446,7 @@ class PartitionKeys:
             raise partition.options.read_only.refusal()
         self._check_space(writes)
         self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
+        writes = [with_kept_expiry(write, self.index, now_ms) for write in writes]
         bytes_max = partition.options.limits.record_bytes_max
         runs, results = decide(
             writes,

@@ -21,6 +21,7 @@ from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.cluster.companions import companions_of, owner_of
 from millpond_broker.core.coordination import EventCodec
 from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.metadata.key_writers import may_have_hashed_keys
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.metadata.topics import check_may_grow
 from millpond_broker.core.queues.administration import describe
@@ -84,8 +85,8 @@ class Growth:
         self._broker_id = broker_id
         self._search = KeySearch()
 
-    async def check(self, name: str, partitions: int, *, reorders_keys: bool) -> None:
-        """Check that a topic may grow to this many partitions.
+    async def check(self, name: str, partitions: int, key_hash: str | None, *, reorders_keys: bool) -> None:
+        """Check that a topic may have this many partitions, and this hash if one is given.
 
         Raises InvalidRequest if later messages could overtake earlier ones, and a retriable error if a leader
         cannot tell.
@@ -94,6 +95,7 @@ class Growth:
         topic = image.topics.get(image.topic_ids.get(name, b""))
         if topic is None:
             return
+        is_rehashed = key_hash not in (None, topic.config.key_hash) and may_have_hashed_keys(topic)
         # The topic's priority topics grow with it, but dead-letter topics keep their partitions (rule Q8).
         priority_topics = [
             other for other in companions_of(image, topic) if not other.name.endswith(DEAD_LETTERS)
@@ -101,7 +103,7 @@ class Growth:
         places = [
             (growing, number)
             for growing in (topic, *priority_topics)
-            if len(growing.partitions) < partitions
+            if len(growing.partitions) < partitions or (is_rehashed and len(growing.partitions) > 1)
             for number in range(len(growing.partitions))
         ]
         with_queues = topic if name.endswith(DEAD_LETTERS) else owner_of(image, topic)
@@ -111,18 +113,20 @@ class Growth:
             if count and any(answer.is_in_order for answer in answers):
                 raise InvalidRequest(
                     reason=f"the queue {group!r} keeps an order and has not settled {count} messages of"
-                    f" {name!r}, which later ones in new partitions would overtake; add partitions when"
-                    " it is empty, or give up the order first"
+                    f" {name!r}, which later ones in other partitions would overtake; alter it when"
+                    " the queue is empty, or give up the order first"
                 )
         # A standby follows its source, and the keys of a task queue only identify jobs.
         if reorders_keys or not places or image.role.is_read_only or is_queue_of_app(name):
             return
-        check_may_grow(topic)  # no option helps a compacted topic
+        if len(topic.partitions) < partitions:
+            check_may_grow(topic)  # no option helps a compacted topic
         if any(answer.has_keys for answer in await self._ask_all(_Search, places)):
+            change = f"--config key_hash={key_hash}" if is_rehashed else f"--partitions {partitions}"
             raise InvalidRequest(
-                reason=f"{name!r} has keyed records. With more partitions, most keys would move, and their"
+                reason=f"{name!r} has keyed records. Most keys would move to other partitions, and their"
                 " new records could be read before their old ones. Create a new topic; or, to give up that"
-                f" order: millpond topic alter {name} --partitions {partitions} --reorder-keys"
+                f" order: millpond topic alter {name} {change} --reorder-keys"
                 " (`millpond apply` has the same option, and the API has `reorder_keys`)"
             )
 

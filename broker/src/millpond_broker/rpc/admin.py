@@ -15,6 +15,7 @@ import grpc
 
 from millpond.v1 import admin_pb2
 from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.rate_topics import main_topic_of
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import OF_SETTINGS
@@ -116,9 +117,10 @@ class AdminService:
 
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:
         quota = meter()
-        if request.HasField("partitions"):
+        key_hash = TopicConfig().key_hash if "key_hash" in request.unset else request.set.get("key_hash")
+        if request.HasField("partitions") or key_hash in KEY_HASHES:
             await self._broker.queues().growth.check(
-                request.name, request.partitions, reorders_keys=request.reorder_keys
+                request.name, request.partitions, key_hash, reorders_keys=request.reorder_keys
             )
         topic, version = await self._broker.topics().alter(
             request.name,

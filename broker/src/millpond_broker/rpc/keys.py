@@ -17,7 +17,14 @@ import grpc
 from millpond._streams.message_writer import Messages
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
-from millpond.wire.keys import MESSAGE_CALLS_MAX, ROUND_WRITES_MAX, ROUNDS_MAX, KeyResult, KeyWrite
+from millpond.wire.keys import (
+    KEEPS_EXPIRY,
+    MESSAGE_CALLS_MAX,
+    ROUND_WRITES_MAX,
+    ROUNDS_MAX,
+    KeyResult,
+    KeyWrite,
+)
 from millpond.wire.needs import need_of
 from millpond.wire.records.header import KEYED_ID_MIN
 from millpond_broker.access.context import current
@@ -219,7 +226,8 @@ def _decode_write(write: pb.KeyWrite) -> KeyWrite:
     if not write.HasField("if_version"):
         return KeyWrite(write.key, value, None, write.ttl_ms, None, need_of(write.need))
     after_write = write.if_version_after_write if write.HasField("if_version_after_write") else None
-    return KeyWrite(write.key, value, write.if_version, write.ttl_ms, after_write, need_of(write.need))
+    ttl_ms = KEEPS_EXPIRY if write.keeps_expiry else write.ttl_ms
+    return KeyWrite(write.key, value, write.if_version, ttl_ms, after_write, need_of(write.need))
 
 
 def _responses(session: KeySession, call_gate: Gate | None) -> Messages:

@@ -488,8 +488,10 @@ type KeyWrite struct {
 	// key has. A broker that does not know this field then reports a conflict.
 	IfVersionAfterWrite *uint64 `protobuf:"varint,5,opt,name=if_version_after_write,json=ifVersionAfterWrite,proto3,oneof" json:"if_version_after_write,omitempty"`
 	Need                Need    `protobuf:"varint,6,opt,name=need,proto3,enum=millpond.v1.Need" json:"need,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// With `if_version`: instead of `ttl_ms`, keep the time at which that version expires.
+	KeepsExpiry   bool `protobuf:"varint,7,opt,name=keeps_expiry,json=keepsExpiry,proto3" json:"keeps_expiry,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyWrite) Reset() {
@@ -562,6 +564,13 @@ func (x *KeyWrite) GetNeed() Need {
 		return x.Need
 	}
 	return Need_NEED_UNSPECIFIED
+}
+
+func (x *KeyWrite) GetKeepsExpiry() bool {
+	if x != nil {
+		return x.KeepsExpiry
+	}
+	return false
 }
 
 type KeyResponse struct {
@@ -738,7 +747,7 @@ const file_millpond_v1_keys_proto_rawDesc = "" +
 	"\twriter_id\x18\x04 \x01(\x04B\x020\x01R\bwriterId\x12\x14\n" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12-\n" +
 	"\x06writes\x18\x06 \x03(\v2\x15.millpond.v1.KeyWriteR\x06writes\x12\x12\n" +
-	"\x04lost\x18\a \x01(\rR\x04lost\"\x8f\x02\n" +
+	"\x04lost\x18\a \x01(\rR\x04lost\"\xb2\x02\n" +
 	"\bKeyWrite\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x19\n" +
 	"\x05value\x18\x02 \x01(\fH\x00R\x05value\x88\x01\x01\x12&\n" +
@@ -746,7 +755,8 @@ const file_millpond_v1_keys_proto_rawDesc = "" +
 	"if_version\x18\x03 \x01(\x04B\x020\x01H\x01R\tifVersion\x88\x01\x01\x12\x15\n" +
 	"\x06ttl_ms\x18\x04 \x01(\x04R\x05ttlMs\x12<\n" +
 	"\x16if_version_after_write\x18\x05 \x01(\x04B\x020\x01H\x02R\x13ifVersionAfterWrite\x88\x01\x01\x12%\n" +
-	"\x04need\x18\x06 \x01(\x0e2\x11.millpond.v1.NeedR\x04needB\b\n" +
+	"\x04need\x18\x06 \x01(\x0e2\x11.millpond.v1.NeedR\x04need\x12!\n" +
+	"\fkeeps_expiry\x18\a \x01(\bR\vkeepsExpiryB\b\n" +
 	"\x06_valueB\r\n" +
 	"\v_if_versionB\x19\n" +
 	"\x17_if_version_after_write\"?\n" +

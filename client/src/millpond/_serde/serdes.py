@@ -96,7 +96,15 @@ def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
 
 
 def table_key_deserializer(serializer: Serializer[Any] | None, deserializer: Any) -> Any:
-    """Return a deserializer that reads only one form of each key. Raises TypeError: see `one_form`."""
+    """Return a deserializer that reads only one form of each key: by default the serializer, since a table
+    has to find the keys that it writes. Raises TypeError: see `one_form`.
+    """
+    if deserializer is None and serializer is not None:
+        if serde_of(serde_type(serializer)) is None and not hasattr(serializer, "decode"):
+            raise TypeError(
+                "a table also needs a key_deserializer to find the keys that a function serializes"
+            )
+        deserializer = serializer
     writer, reader = (
         (serde_of(serde_type(given)) if has_plain_form(given) else None) or given
         for given in (serializer, deserializer)

@@ -30,7 +30,9 @@ class Buffer:
     def __init__(self, producer: ProducerPart, below: Draft | None = None) -> None:
         self.producer = producer
         self.transactional = producer.transactions()
-        self.draft: Draft = Draft(self.transactional, below)
+        self.draft: Draft = Draft(
+            self.transactional, below, producer.connection.view.cluster_id, self.change_table
+        )
         """The changes of tables, which the transaction's own reads see."""
         self.calls: list[Callable[[Deadline], Awaitable[object]]] = []
         """The calls that send records, or schedule or cancel messages with an id. The commit makes them in

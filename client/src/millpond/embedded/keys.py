@@ -26,7 +26,7 @@ from millpond.wire.errors import MillpondError, OperationTimeout, Outcome, TooMa
 from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.keys.index import KeyIndex, digest_of
-from millpond_broker.core.keys.writes import batch_of, current, decide, tombstones
+from millpond_broker.core.keys.writes import batch_of, current, decide, tombstones, with_kept_expiry
 from millpond_broker.storage.job_records import JobRecords
 from millpond_broker.storage.job_records import batch_of as job_batch_of
 from millpond_broker.storage.keys import (
@@ -241,11 +241,13 @@ class Keys:
         writes = list(round_.values())
         too_many = partial(self._too_many, partition)
         self._delete_expired(partition, index, (write.key for write in writes))
+        now_ms = _now_ms()
+        writes = [with_kept_expiry(write, index, now_ms) for write in writes]
         runs, others = decide(writes, index, first_id=0, keys_max=self._keys_max, too_many=too_many)
         others = _with_values(partition, [each for each in others if each.outcome is not KeyOutcome.AGAIN])
         results |= {positions[each.id]: each for each in others}
         for run in runs:
-            offset = partition.append_locked([batch_of(writes[run.start : run.stop], _now_ms())]).base_offset
+            offset = partition.append_locked([batch_of(writes[run.start : run.stop], now_ms)]).base_offset
             for version, at in enumerate(positions[run.start : run.stop], offset + 1):
                 results[at] = KeyResult(at, KeyOutcome.WRITTEN, version)
 

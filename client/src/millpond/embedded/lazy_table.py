@@ -8,7 +8,7 @@ from typing import Final, Generic, Self
 
 from millpond._core.backoff import Deadline
 from millpond._core.tables.keys.coding import Coding
-from millpond._core.tables.keys.entries import Entry, Write, checked_version, outcomes_of
+from millpond._core.tables.keys.entries import Entry, Write, checked_version, outcomes_of, updating
 from millpond._jobs.owner.change import Partition
 from millpond._jobs.owner.change import Write as JobWrite
 from millpond._serde.serdes import Key, Value
@@ -221,9 +221,7 @@ class LazyTable(Generic[Key, Value]):
         (entry,) = self._read([key], deadline)
         while True:
             value = change(None if entry is None else entry.value)
-            write = Write(
-                key, value, ABSENT if entry is None else entry.version, None if value is None else ttl
-            )
+            write = updating(key, value, entry, ttl)
             try:
                 self._write_one(write, deadline)
             except VersionConflict as conflict:

@@ -441,7 +441,8 @@ class Queue:
             value_serializer: Converts values to bytes: a type such as `dict` or a dataclass, a function, or a
                 `Serde`. Without one, values must be `bytes`.
             key_deserializer: Converts keys from bytes: a type such as `str` or a dataclass, a function, or a
-                `Serde`. Not supported with `lazy`.
+                `Serde`. By default, `key_serializer` does that, unless it is a function. Not supported with
+                `lazy`.
             value_deserializer: Converts values from bytes: a type such as `dict` or a dataclass, a function,
                 or a `Serde`. Without one, values are `bytes`.
             on_change: A plain function that is called with the key and value of each later change, on the
@@ -494,7 +495,7 @@ class Queue:
         priorities: Priorities | None = None,
         rate: float | None = None,
         fair: str | None = None,
-        on_bad_record: Literal["deliver", "reject"] = "deliver",
+        on_bad_record: Literal["deliver", "reject"] = "reject",
         key_deserializer: Deserializer[Key] | None = None,
         value_deserializer: Deserializer[Value] | None = None,
     ) -> Worker[Key, Value]:

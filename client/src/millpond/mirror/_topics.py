@@ -182,7 +182,7 @@ class Topics:
         config = {key: text for key, text in wanted.items() if key not in OWN_SETTINGS}
 
         async def alter(config: Mapping[str, str], unset: list[str], **others: Any) -> None:
-            options: dict[str, Any] = {"partitions": None, "min_insync": None} | others
+            options: dict[str, Any] = {"partitions": None, "min_insync": None, "reorder_keys": True} | others
             await admin.alter_topic(
                 connection, name, connection.deadline(None), config=config, unset=unset, **options
             )

@@ -91,20 +91,22 @@ class KeyWrites(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., first_id: _Optional[int] = ..., writer_id: _Optional[int] = ..., round: _Optional[int] = ..., writes: _Optional[_Iterable[_Union[KeyWrite, _Mapping]]] = ..., lost: _Optional[int] = ...) -> None: ...
 
 class KeyWrite(_message.Message):
-    __slots__ = ("key", "value", "if_version", "ttl_ms", "if_version_after_write", "need")
+    __slots__ = ("key", "value", "if_version", "ttl_ms", "if_version_after_write", "need", "keeps_expiry")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     IF_VERSION_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     IF_VERSION_AFTER_WRITE_FIELD_NUMBER: _ClassVar[int]
     NEED_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     if_version: int
     ttl_ms: int
     if_version_after_write: int
     need: _produce_pb2.Need
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_version: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., if_version_after_write: _Optional[int] = ..., need: _Optional[_Union[_produce_pb2.Need, str]] = ...) -> None: ...
+    keeps_expiry: bool
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_version: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., if_version_after_write: _Optional[int] = ..., need: _Optional[_Union[_produce_pb2.Need, str]] = ..., keeps_expiry: bool = ...) -> None: ...
 
 class KeyResponse(_message.Message):
     __slots__ = ("results",)

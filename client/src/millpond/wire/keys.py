@@ -33,6 +33,10 @@ class KeyOutcome(enum.IntEnum):
     LOCKED = 5
 
 
+KEEPS_EXPIRY: Final = -1
+"""The `ttl_ms` of a conditional write that keeps the expiry of the version that it replaces."""
+
+
 class KeyWrite(NamedTuple):
     """A write as its leader gets it. A `ttl_ms` of 0 means that the key does not expire."""
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import MillpondError, RecordTooLarge
 from millpond.wire.jobs import OWNED_VERSION, owned_job_error
-from millpond.wire.keys import ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
+from millpond.wire.keys import KEEPS_EXPIRY, ROUND_WRITES_MAX, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.records.batch import ANONYMOUS, BODY_BYTES_MAX, Batch, DecodedBatch, Producer, encode_batch
 from millpond.wire.records.compacted import rewritten
 from millpond.wire.records.compression import Codec
@@ -53,6 +53,14 @@ def current(result_id: int, outcome: KeyOutcome, entry: tuple[int, int]) -> KeyR
     """Return a result with the version and the expiry in a key's `entry`, still without the value."""
     version, expires_ms = entry
     return KeyResult(result_id, outcome, version, 0 if expires_ms == NEVER else max(1, expires_ms))
+
+
+def with_kept_expiry(write: KeyWrite, index: KeyIndex, now_ms: int) -> KeyWrite:
+    """Give a write that keeps its key's expiry the time to live that is left."""
+    if write.ttl_ms != KEEPS_EXPIRY:
+        return write
+    _, expires_ms = index.entries.get(digest_of(write.key))
+    return write._replace(ttl_ms=0 if expires_ms == NEVER else max(1, expires_ms - now_ms))
 
 
 def decide(

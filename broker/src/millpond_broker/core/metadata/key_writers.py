@@ -78,6 +78,11 @@ def is_admitted(topic: TopicImage, writer: str) -> bool:
     return is_exempt or writer in _writers_in(topic.config_set)
 
 
+def may_have_hashed_keys(topic: TopicImage) -> bool:
+    """Whether `key_hash` may have placed keys. It has not if only Kafka clients have written them."""
+    return _writers_in(topic.config_set) != {KAFKA} or topic.config.split_keys == "allow"
+
+
 def may_join(topic: TopicImage) -> bool:
     """Whether the topic would record a further kind of writer."""
     writers = _writers_in(topic.config_set)

@@ -6,7 +6,7 @@ A draft also records what was read, so that a commit can detect that a value has
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from typing import Any, TypeVar
 
@@ -98,11 +98,19 @@ class Draft(Scope):
     """The table drafts of one transaction, and the scope of the tasks and threads inside it.
 
     `producer` identifies the transaction's producer. `below` has the changes that precede these in the same
-    commit.
+    commit. `change_table` adds a table's change to the transaction, on the cluster `cluster_id`.
     """
 
-    def __init__(self, producer: object, below: Draft | None = None) -> None:
+    def __init__(
+        self,
+        producer: object,
+        below: Draft | None,
+        cluster_id: bytes,
+        change_table: Callable[[Any, Any, Any], None],
+    ) -> None:
         self.producer = producer
+        self.cluster_id = cluster_id
+        self.change_table = change_table
         self.tables: dict[int, TableDraft] = {}
         """By the `id()` of the table."""
         self._below = below

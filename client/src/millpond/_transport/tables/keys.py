@@ -33,7 +33,7 @@ from millpond._transport.producer import pipeline
 from millpond._transport.tables.fast_keys import KeySocket
 from millpond.v1 import keys_pb2 as pb
 from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError, OperationTimeout, Outcome
-from millpond.wire.keys import KeyOutcome, KeyResult
+from millpond.wire.keys import KEEPS_EXPIRY, KeyOutcome, KeyResult
 from millpond.wire.needs import NEED_CODES
 
 KEYS: Final = pb.DESCRIPTOR.services_by_name["KeyService"]
@@ -327,7 +327,8 @@ def _encode(message: Message) -> bytes:
                 key=key,
                 value=value,
                 if_version=if_version,
-                ttl_ms=ttl_ms,
+                ttl_ms=max(0, ttl_ms),
+                keeps_expiry=ttl_ms == KEEPS_EXPIRY,
                 if_version_after_write=after,
                 need=NEED_CODES[need],
             )

@@ -241,7 +241,7 @@ def delete(common: CommonOptions, name: str) -> None:
 @click.option(
     "--reorder-keys",
     is_flag=True,
-    help="Add partitions despite keyed records. A key's new records may then be read before older ones.",
+    help="Add partitions or change key_hash despite keyed records, whose order may then change.",
 )
 @click.option("--config", metavar="KEY=VALUE", multiple=True, help="A topic setting. Can be repeated.")
 @click.option(
@@ -295,8 +295,8 @@ def alter(
         raise click.UsageError(
             "nothing to change: use --partitions, --replicas, --min-insync, --config or --unset"
         )
-    if reorder_keys and partitions is None:
-        raise click.UsageError("--reorder-keys is only for --partitions")
+    if reorder_keys and partitions is None and "key_hash" not in (*settings, *unset):
+        raise click.UsageError("--reorder-keys is only for --partitions and key_hash")
     if throttle is not None and replicas is None:
         raise click.UsageError("--throttle is only for --replicas")
     rate = None if throttle is None else round(throttle * (1 << 20))

@@ -108,6 +108,7 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
     config = TopicConfig.parse(wanted)
     wanted = topic_settings(config, wanted)
     put, unset = difference(now, wanted)
+    check_retention({"cleanup_policy": config.cleanup_policy, **put})
     details = details_of(now, wanted, _show)
     if min_insync is None and there.min_insync != majority:
         min_insync = majority if plan.removes("setting", f"min_insync of topic {name}") else None
@@ -129,7 +130,9 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
             topic.place,
             [Change("change", "topic", name, details, lowers)],
             topics.set_topic_config(plan.image, 0, command),
-            lambda it: it.admin.alter_topic(name, config=put, unset=unset, min_insync=min_insync),
+            lambda it: it.admin.alter_topic(
+                name, config=put, unset=unset, min_insync=min_insync, reorder_keys=plan.allowed.reorder_keys
+            ),
         )
 
 

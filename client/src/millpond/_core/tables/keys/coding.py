@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
-from millpond._core.tables.keys.entries import Entry, Write, checked_version
+from millpond._core.tables.keys.entries import SAME_EXPIRY, Entry, Write, checked_version
 from millpond._core.tables.stored_values import ValueSerde, may_have_fields, value_serdes
 from millpond._serde.serdes import Deserializer, Encode, SerdeContext, Serializer, decode_with, encode_with
 from millpond.wire.durations import ttl_ms
 from millpond.wire.errors import DeserializationError, MillpondError, RecordTooLarge, VersionConflict
-from millpond.wire.keys import ABSENT, KeyOutcome, KeyResult, KeyWrite
+from millpond.wire.keys import ABSENT, KEEPS_EXPIRY, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.needs import Need, checked_need
 from millpond.wire.records.record import Record
 
@@ -77,6 +77,8 @@ class Coding(Generic[K, V]):
                 raise RecordTooLarge(size_bytes=len(key) + len(value), limit_bytes=bytes_max)
         elif write.ttl is not None:
             raise ValueError("a deletion cannot have a ttl")
+        if write.ttl is SAME_EXPIRY:
+            return KeyWrite(key, value, write.if_version, KEEPS_EXPIRY, None, self._need)
         return KeyWrite(
             key, value, write.if_version, 0 if write.ttl is None else ttl_ms(write.ttl), None, self._need
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from millpond.wire.durations import Duration
@@ -35,6 +36,17 @@ class Write(NamedTuple, Generic[K, V]):
     """The version that the key must have, or `ABSENT` if it must not exist. None writes unconditionally."""
     ttl: Duration | None = None
     """Seconds until the key expires. None means never, and is required for a deletion."""
+
+
+SAME_EXPIRY: Final = timedelta(0)
+"""This very object as a `ttl` keeps the key's expiry. Only the leader's clock can do that exactly."""
+
+
+def updating(key: K, value: V | None, entry: Entry[V] | None, ttl: Duration | None) -> Write[K, V]:
+    """Return the write with which `update` replaces an entry."""
+    if ttl is None and entry is not None and entry.expires_at is not None:
+        ttl = SAME_EXPIRY
+    return Write(key, value, ABSENT if entry is None else entry.version, None if value is None else ttl)
 
 
 def check_lazy_options(**options: object) -> None:
