@@ -95,7 +95,10 @@ class Growth:
         topic = image.topics.get(image.topic_ids.get(name, b""))
         if topic is None:
             return
-        is_rehashed = key_hash not in (None, topic.config.key_hash) and may_have_hashed_keys(topic)
+        may_change_hash = topic.config.key_index != "true"  # otherwise no option helps
+        is_rehashed = (
+            may_change_hash and key_hash not in (None, topic.config.key_hash) and may_have_hashed_keys(topic)
+        )
         # The topic's priority topics grow with it, but dead-letter topics keep their partitions (rule Q8).
         priority_topics = [
             other for other in companions_of(image, topic) if not other.name.endswith(DEAD_LETTERS)

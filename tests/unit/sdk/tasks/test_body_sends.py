@@ -9,9 +9,10 @@ from itertools import count
 
 import pytest
 
-from millpond.errors import InvalidRequest
+from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.tasks import App, Fail, JobCancelled, JobFailed, current
 from millpond.tasks._raised import Suspended
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps import sends
 
 
@@ -290,3 +291,29 @@ def test_a_finally_block_sends_when_its_wait_is_over_or_cancelled(app, millpond_
     second.cancel()
     millpond_tasks.drain()
     assert (sorted(mailed), second.info().state) == ([1, 2], "cancelled")
+
+
+def test_a_send_that_the_body_tries_again_after_a_lost_answer_happens_once(
+    app, millpond_tasks, mail, mailed, monkeypatch
+):
+    @app.task
+    def order() -> None:
+        current().step("charge", int)
+        for _ in range(2):
+            with suppress(ClusterUnavailable):
+                mail.enqueue(1)
+                break
+        current().sleep("nap", 5)
+
+    job, enqueue, outages = order.enqueue(), Jobs.enqueue, [ClusterUnavailable(tried={})]
+
+    async def losing_answer(*args, **options):
+        answer = await enqueue(*args, **options)
+        if outages:
+            raise outages.pop()
+        return answer
+
+    monkeypatch.setattr(Jobs, "enqueue", losing_answer)
+    job.result()
+    millpond_tasks.drain()
+    assert (mailed, outages) == ([1], [])

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond.tasks import App, current
+from millpond.tasks._body_sends import UNNOTED
 from millpond.tasks.deferral import Deferred
 from millpond.tasks.outbox import Row, send_rows
 from millpond.tasks.task import Prepared, Task
@@ -53,7 +54,9 @@ def through_outbox(app, bound, order):
 PATHS = {
     "enqueue": lambda _, bound, order: bound.enqueue(order),
     "send": lambda app, bound, order: app.send(bound.prepare(order)),
-    "after commit": lambda app, bound, order: Deferred(app, [bound.prepare(order)], is_coming=False).send(),
+    "after commit": lambda app, bound, order: Deferred(
+        app, [bound.prepare(order)], UNNOTED, is_coming=False
+    ).send(),
     "outbox": through_outbox,
 }
 on_every_path = pytest.mark.parametrize("send", PATHS.values(), ids=PATHS)
@@ -158,7 +161,7 @@ def test_a_deferred_batch_cannot_take_the_id_of_another_task(app, charge, ship):
     assert not relay(app, member)
     assert len(rejected(app)) == 1
     with pytest.raises(InvalidRequest, match="with jobs of charge"):
-        Deferred(app, [member], is_coming=False).send()
+        Deferred(app, [member], UNNOTED, is_coming=False).send()
 
 
 @pytest.mark.parametrize("continues", [False, True])

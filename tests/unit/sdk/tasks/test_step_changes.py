@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter, OrderedDict, defaultdict, deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -18,9 +19,11 @@ import msgspec
 import pydantic
 import pytest
 
+from millpond._jobs.history import Entry, with_changes
 from millpond._jobs.owner.commands import Store
 from millpond.tasks import App, JobFailed, current
 from millpond.tasks._rules import passes
+from millpond.tasks._values.shape import decode_shape
 
 
 @pytest.fixture
@@ -421,3 +424,77 @@ def test_a_deploy_that_moves_a_changed_argument_stops_the_job(app, millpond_task
     job.signal("go")
     millpond_tasks.drain()
     assert job.info().waits_for == "release"
+
+
+def test_an_object_that_two_places_share_stays_one(app):
+    def change(value):
+        row = {"n": 0}
+        value["rows"].append(row)
+        value["index"] = {"new": row, "old": [value["order"]]}
+
+    def look(value):
+        return value["index"]["new"] is value["rows"][0], value["index"]["old"][0] is value["order"]
+
+    assert passes_of(app, lambda: {"rows": [], "order": Order()}, change, look) == [(True, True)] * 2
+
+
+def test_the_changes_of_failed_tries_outlast_the_wait_for_the_next(app):
+    def work(errors):
+        errors.append(len(errors))
+        if len(errors) < 3:
+            raise ConnectionError
+
+    @app.task(retries=0)
+    def body() -> list[int]:
+        errors = []
+        current().using(retries=[3600, 3600]).step("work", work, errors)
+        current().sleep("nap", 60)
+        return errors
+
+    assert body.enqueue().result() == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("deployed", "waits_for"), [({"status": "open"}, "signal"), ({"lines": [0]}, "release")]
+)
+def test_a_deploy_that_starts_with_other_values_loses_no_change(app, millpond_tasks, deployed, waits_for):
+    start, seen = {}, []
+
+    def fill(order):
+        order.pay()
+        order.lines.append(1)
+
+    @app.task
+    def body() -> None:
+        order = Order(**deepcopy(start))
+        current().step("fill", fill, order)
+        seen.append((order.status, order.lines))
+        current().sleep("nap", 60)
+        current().wait("go")
+
+    job = body.enqueue()
+    millpond_tasks.drain()
+    start |= deployed
+    millpond_tasks.advance(60)
+    millpond_tasks.drain()
+    assert job.info().waits_for == waits_for
+    assert seen == [("paid", [1])] * (2 if waits_for == "signal" else 1)
+
+
+def test_half_of_a_clients_renewal_is_not_restored(app):
+    @app.task
+    def body() -> int:
+        client = Bank("_token")
+        current().step("charge", Bank.charge, client)
+        current().sleep("nap", 60)
+        return current().step("again", Bank.charge, client)
+
+    with pytest.raises(JobFailed) as caught:
+        body.enqueue().result()
+    assert caught.value.type == "InvalidRecord"
+
+
+def test_the_previous_release_cannot_read_a_result_without_its_changes():
+    entry = with_changes(Entry("pay", "done", 0), msgspec.Raw(b"[]"))
+    with pytest.raises(msgspec.ValidationError):
+        decode_shape(entry.shape)

@@ -25,7 +25,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, encode
-from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
+from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of, with_changes
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
 from millpond._serde.typed_json import Json
@@ -472,13 +472,15 @@ class StepCall:
             overlaps=overlaps,
             offset_ms=self._offset_ms,
             callee=self.callee,
-            changes=self._changes_beside(entry),
         )
 
-    def _changes_beside(self, entry: Entry) -> Raw:
-        return self._changes.within(
-            self.stepper.environment.value_bytes_max - len(entry.value) - len(entry.shape)
-        )
+    def _add(self, entry: Entry) -> None:
+        """Let the next write store a new outcome, with what the function has changed."""
+        self._rules.add(self._with_changes(entry))
+
+    def _with_changes(self, entry: Entry) -> Entry:
+        bytes_left = self.stepper.environment.value_bytes_max - len(entry.value) - len(entry.shape)
+        return with_changes(entry, self._changes.within(bytes_left))
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
         return Entry(self.name, state, self.stepper.now_ms(), self.kind, self._started_ms, **facts)
@@ -503,12 +505,11 @@ class StepCall:
         entry = self._stamped(self._entry("held", error=error))
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
         if self._unseen_result is not None:  # the result counts unless the body goes on from the cancellation
-            kept = replace(entry, has_result=True, **self._unseen_result._asdict())
-            self._rules.add(replace(kept, changes=self._changes_beside(kept)))
+            self._add(replace(entry, has_result=True, **self._unseen_result._asdict()))
         elif self.kind == "step" and not unseen_turn:  # or the function would run again after later outcomes
-            self._rules.add(entry)
+            self._add(entry)
         # Note the cancellation before giving up the earlier turn, so that no later call is stored without it.
-        stepper.failures.note_cancellation(entry)
+        stepper.failures.note_cancellation(self._with_changes(entry))
         stepper.order.skip(unseen_turn)
         if self._unseen_result is not None:
             await self.branch.ask(self._rules.flush)
@@ -520,7 +521,7 @@ class StepCall:
         of its entry.
         """
         entry = self._stamped(self._entry("held", error=stored_error(error), **facts))
-        self._rules.add(entry)
+        self._add(entry)
         self.branch.raise_cancellation()
         return await self._deliver(Outcome(entry, error))
 
@@ -626,6 +627,10 @@ class StepCall:
 
         `waiting` is the stored wait after its last failed try, if an earlier pass has made one.
         """
+        if waiting is not None and waiting.changes != NULL:  # of the failed tries
+            self._snapshot = Snapshot(function.run, self.stepper.globals)
+            self._changes = StoredChanges(waiting.changes, waiting.changes)
+            Replay(self.stepper, waiting, function.run).apply()
         while True:
             if waiting is not None:
                 self.stepper.order.insertions.discard(self.name)
@@ -664,7 +669,9 @@ class StepCall:
             until_ms = self.stepper.now_ms() + round(1000 * function.waits[tries - 1])
             summary = without_parts(stored_error(error))
             free_variables(error)
-            waiting = self._entry("waiting", until_ms=until_ms, error=summary, tries=tries)
+            waiting = self._with_changes(
+                self._entry("waiting", until_ms=until_ms, error=summary, tries=tries)
+            )
 
     async def _try(self, function: Function, step: RunningStep) -> Ran:
         stepper = self.stepper
@@ -722,7 +729,7 @@ class StepCall:
 
     async def _store_result(self, stored: StoredValue) -> Entry:
         entry = self._stamped(self._entry("done", value=stored.value, shape=stored.shape))
-        self._rules.add(entry)
+        self._add(entry)
         await self.branch.ask(self._rules.flush)
         self.stepper.has_advanced = True
         return entry

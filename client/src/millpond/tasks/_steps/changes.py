@@ -15,16 +15,18 @@ from __future__ import annotations
 import inspect
 import sys
 import zlib
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Container, Iterator
 from enum import Enum
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from gc import get_referents
 from itertools import chain, takewhile
 from operator import is_
+from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Raw, Struct
+from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, encode
 from millpond.tasks._steps import contents
@@ -39,18 +41,28 @@ FUNCTION: Final = "()"
 """Stands for the step's function among its arguments."""
 ABSENT: Final = object()
 
+_CACHE: Final = type(cache(len))
 _WITH_ATTRIBUTES: Final = ("model", "record", "object")
+_DEPTH_MAX: Final = 6
+"""How deep new containers may hold a shared part. This also ends a cycle."""
+_OF_DATA: Final = ("sequence", "dict", "set", "model")
 _OF_CLIENT: Final = "an object with methods may be a client, so its strings may be secrets"
 _BY_THREADS: Final = "another thread of the body may have made the change"
 
 
 class Part(Struct, frozen=True, omit_defaults=True):
-    """A new part of an object: a value, an object that the step was given, or why it is not stored."""
+    """A new part of an object. It has a value, or else one of the other fields."""
 
     value: Raw = NULL
     shape: Raw = NULL
     path: Path = ()
+    """It is an object that the step was given."""
+    items: tuple[Part, ...] = ()
+    """It is a container with the type and the keys of `value`, and these items."""
+    number: int = 0
+    """Parts with the same number are one object."""
     lost: str = ""
+    """Why it is not stored."""
 
 
 class Change(Struct, frozen=True, omit_defaults=True):
@@ -83,7 +95,7 @@ class Globals:
     """Knows the objects that a program's variables hold, which outlive a pass."""
 
     def __init__(self, body: Any) -> None:
-        self._body = inspect.unwrap(body)
+        self._body = body and inspect.unwrap(body)
 
     @cached_property
     def near(self) -> dict[int, object]:
@@ -99,13 +111,23 @@ class Globals:
         return captured | {id(it): it for it in list(getattr(self._body, "__globals__", {}).values())}
 
     @cached_property
-    def all(self) -> dict[int, object]:
-        """The same for all modules, with the attributes and the cached results of the near variables."""
-        holders = [*self.near.values(), *sys.modules.copy().values()]
-        values = list(chain.from_iterable(contents.attributes_of(it).values() for it in holders))
-        caches = get_referents(*(it for it in (*holders, *values) if hasattr(type(it), "cache_info")))
+    def held(self) -> dict[int, object]:
+        """The same, with their attributes and cached results, and their functions' global variables."""
+        modules = {
+            id(it.__globals__): it.__globals__ for it in self.near.values() if type(it) is FunctionType
+        }
+        values = [it for variables in modules.values() for it in list(variables.values())]
+        values += chain.from_iterable(contents.attributes_of(it).values() for it in self.near.values())
+        caches = get_referents(*(it for it in (*self.near.values(), *values) if type(it) is _CACHE))
         values += [*caches, *get_referents(*(it for it in caches if type(it) is dict))]
         return self.near | dict(zip(map(id, values), values, strict=True))
+
+    @cached_property
+    def reachable(self) -> Container[int]:
+        """The ids of all parts of the near variables, and of the variables of all modules."""
+        variables = (contents.attributes_of(module).values() for module in sys.modules.copy().values())
+        parts = nodes_of(dict(enumerate(self.near.values())), Globals(None))
+        return {*parts, *map(id, chain.from_iterable(variables))}
 
 
 class Node(NamedTuple):
@@ -205,16 +227,20 @@ class Snapshot:
         self._known = known
         self._arguments = arguments_of(call)
         self._nodes = nodes_of(self._arguments, known)
+        self._new = Counter[int]()
+        """By their ids: in how many places the changed objects have each new object."""
+        self._numbers: dict[int, int] = {}
 
     def changes(self, *, may_be_by_threads: bool) -> StoredChanges:
         """Return what has changed since. `may_be_by_threads`: other threads of the body have gone on."""
         found = [(node, now) for node in self._nodes.values() if (now := _parts_if_changed(node)) is not None]
         if not found:
             return StoredChanges()
+        self._count_new([now for _, now in found])
         changes = [
             (node, change)
             for node, now in found
-            if not any(id(it.value) in self._known.all for it in node.line)
+            if not any(id(it.value) in self._known.held for it in node.line)
             and (change := self._change(node, now, _BY_THREADS if may_be_by_threads else ""))
         ]
         # Half of a renewal, such as the expiry without its token, would break the client.
@@ -225,6 +251,21 @@ class Snapshot:
         arguments = {it.path[:1]: it.argument for node, it in changes if not node.is_of_client}
         summary = [Change(path, name, lost="the changes are too large") for path, name in arguments.items()]
         return StoredChanges(Raw(encode(kept)), Raw(encode(summary)))
+
+    def _count_new(self, to_visit: list[Any]) -> None:
+        self._new.clear()
+        while to_visit:
+            parts = to_visit.pop()
+            for part in parts if isinstance(parts, list) else parts.values():
+                if id(part) not in self._nodes and (form := form_of(type(part))) in _OF_DATA:
+                    self._new[id(part)] += 1
+                    if self._new[id(part)] == 1:
+                        to_visit.append(contents.read(part, form))
+
+    def _has_shared_part(self, value: object) -> bool:
+        """Whether a copy of a new value would separate one of its parts from another place that has it."""
+        parts = nodes_of({0: value}, self._known).keys() - {id(value)}
+        return any(it in self._nodes or self._new[it] > 1 for it in parts)
 
     def _change(self, node: Node, now: Any, doubt: str) -> Change | None:
         place = partial(Change, node.path, type(node.line[0].value).__name__)
@@ -242,8 +283,11 @@ class Snapshot:
         removed = [key for key in before if key not in now]
         keys = [key for key, part in now.items() if not is_same(before.get(key, ABSENT), part)]
         if node.form in _WITH_ATTRIBUTES:
-            if node.is_of_client and any(map(contents.is_private, keys)):
-                return place(lost=_OF_CLIENT)
+            private = [now[name] for name in keys if contents.is_private(name)]
+            if node.hides_strings and any(_strings_in(private, self._known)):
+                if node.is_of_client:
+                    return place(lost=_OF_CLIENT)
+                doubt = _OF_CLIENT  # its other attributes may describe a private token
             removed, keys = ([name for name in it if _counts(node, name, now)] for it in (removed, keys))
         elif node.form == "dict" and list(now) != [key for key in before | now if key in now]:
             removed, keys = list(before), list(now)  # their order has changed
@@ -255,15 +299,26 @@ class Snapshot:
             place([self._part(now[key], node, doubt) for key in keys], stored_keys, marks) if marks else None
         )
 
-    def _part(self, value: object, holder: Node, doubt: str) -> Part:
+    def _part(self, value: Any, holder: Node, doubt: str, depth: int = 0) -> Part:
         if doubt:
             return Part(lost=doubt)
         if (node := self._nodes.get(id(value))) is not None:
             return Part(path=node.path)
+        if holder.hides_strings and (names := [name for name, it in self._arguments.items() if it is value]):
+            return Part(path=(names[0],))
         if holder.hides_strings and any(_strings_in(value, self._known)):
-            names = [name for name, argument in self._arguments.items() if argument is value]
-            return Part(path=(names[0],)) if names else Part(lost=_OF_CLIENT)
-        return _value_part(value)
+            return Part(lost=_OF_CLIENT)
+        if not self._has_shared_part(value):
+            part = _value_part(value)
+        elif type(value) in (list, tuple, dict) and depth < _DEPTH_MAX:
+            items = value.values() if type(value) is dict else value
+            part = _value_part(dict.fromkeys(value) if type(value) is dict else type(value)())
+            part = replace(part, items=tuple(self._part(it, holder, "", depth + 1) for it in items))
+        else:
+            part = Part(lost=f"a new {type(value).__name__} shares a part with another object")
+        if self._new[id(value)] > 1:
+            return replace(part, number=self._numbers.setdefault(id(value), len(self._numbers) + 1))
+        return part
 
 
 def _parts_if_changed(node: Node) -> Any:

@@ -85,11 +85,13 @@ def _form_of(kind: type) -> Form | None:
     for module, name, form in _OF_LIBRARIES:
         if issubclass(kind, getattr(sys.modules.get(module), name, ())):
             return form
-    is_connection = hasattr(kind, "__exit__") or hasattr(kind, "__aexit__")
-    if is_connection or _is_ours(kind):
+    if _is_ours(kind):
         return None
+    is_connection = hasattr(kind, "__exit__") or hasattr(kind, "__aexit__")
     if field_names(kind):
-        return "model"
+        return "object" if is_connection else "model"
+    if is_connection:
+        return None
     members = (member for base in kind.__mro__[:-1] for member in vars(base).items())
     has_methods = any(callable(it) and (name == "__call__" or name[:2] != "__") for name, it in members)
     return "object" if has_methods else "record"

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from millpond.tasks._steps.stepper import Stepper
 
 _decode_changes: Final = json.Decoder(list[Change]).decode
-_ADVICE: Final = "Let the step return the value. For a client, start the attribute's name with _"
+_ADVICE: Final = "Let the step return the value. If the object is a client, make the step its own method"
 
 
 class Replay:
@@ -51,12 +51,18 @@ class Replay:
         self._parts: dict[Path, Parts] = {(): arguments}
         """The parts that each object on a stored path had when the body made the call."""
         self._labelled: dict[Path, dict[int | str, object]] = {(): arguments}
+        self._shared: dict[int, object] = {}
+        """By their `Part.number`."""
         for change in self._changes:
             if type(arguments.get(change.path[0])).__name__ != change.argument:
                 why = f"it has changed a {change.argument}, which is no longer passed in the same place"
                 stepper.end_unrunnable(entry.name, why)
-            for path in (change.path, *(part.path for part in change.parts if part.path)):
-                self._read(path)
+            self._read(change.path)
+            parts = list(change.parts)
+            for part in parts:  # which grows
+                parts += part.items
+                if part.path:
+                    self._find(part.path)
 
     def _find(self, path: Path) -> Any:
         return self._read(path[:-1]).get(path[-1], ABSENT)
@@ -91,18 +97,23 @@ class Replay:
         now = contents.read(value, form)
         lose = partial(self._placeholder, value, form, now)
         if isinstance(now, list):
-            parts = self._new_items(change, now, lose) if change.kept else now
+            parts = self._new_items(change, now, id(value), lose) if change.kept else now
         else:
             parts = now if change.kept else self._new_parts(change, now, id(value), lose)
         if parts is not now:
             contents.write(value, form, parts)
             self._stepper.replayed[id(value)] = value, parts
 
-    def _new_items(self, change: Change, now: list[object], lose: Any) -> list[object]:
+    def _new_items(self, change: Change, now: list[object], object_id: int, lose: Any) -> list[object]:
         assert change.kept is not None, "the caller has checked it"
         length, head, tail = change.kept
         if len(self._parts[change.path]) != length and not self._entry.overlaps:
-            return now  # the body has not made this object again, so it has the change already
+            if object_id not in self._stepper.globals.reachable:
+                why = (
+                    f"it has changed a list of {length} items, which now has {len(self._parts[change.path])}"
+                )
+                self._stepper.end_unrunnable(self._entry.name, why)
+            return now  # it has outlived the earlier pass
         added = now[length:]  # by other branches
         unmatched = defaultdict[object, list[int]](list)
         for at, item in enumerate(added):
@@ -125,7 +136,7 @@ class Replay:
         keys = [self._restored(key, lose) for key in change.keys]
         marks = zip(keys, change.marks, strict=True)
         as_before = {key for key, mark in marks if mark_of(at_call.get(key, ABSENT)) == mark}
-        if not (as_before or self._entry.overlaps):
+        if not (as_before or self._entry.overlaps) and object_id in self._stepper.globals.reachable:
             return now  # as in `_new_items`
         untouched = {
             key
@@ -141,6 +152,15 @@ class Replay:
         return parts
 
     def _restored(self, part: Part, lose: Any) -> Any:
+        if part.number in self._shared:
+            return self._shared[part.number]
+        value = self._decoded(part, lose)
+        if part.items and not part.lost:
+            items = [self._restored(item, lose) for item in part.items]
+            value = dict(zip(value, items, strict=True)) if isinstance(value, dict) else type(value)(items)
+        return self._shared.setdefault(part.number, value) if part.number else value
+
+    def _decoded(self, part: Part, lose: Any) -> Any:
         if part.path:
             found = self._find(part.path)
             return lose("the step no longer gets it") if found is ABSENT else found

@@ -21,7 +21,7 @@ from msgspec import Raw, Struct, json
 from millpond._jobs.call import encode
 from millpond._jobs.history import SENDS, SENT, Entry, JobHistory, digest_of
 from millpond.tasks._rules.jobs import Enqueued, Jobs
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import InvalidRequest, MillpondError
 
 if TYPE_CHECKING:
     from millpond.tasks._rules.passes import Pass
@@ -88,6 +88,8 @@ class Once:
         """Notes the answer. Call it only once the send has taken effect."""
         self.note_at_pause = keep
         """Notes an answer that only counts if the pass goes on to a wait."""
+        self.note_failure: Callable[[], object] = bool
+        """Notes that the send may not have taken effect, so that another try of the body gets the same ID."""
         self.id = ""
         """For a send without an ID: the one that it has in every pass, with the time `at_ms`."""
         self.at_ms = 0
@@ -102,6 +104,9 @@ class Once:
             answer = await work(jobs)
         except InvalidRequest as error:
             self.note(error.reason[:_REASON_CHARACTERS_MAX], None)
+            raise
+        except MillpondError:
+            self.note_failure()
             raise
         if self.id and answer.id == self.id:  # only an earlier pass can have sent it
             answer = answer._replace(is_new=True)
@@ -125,8 +130,8 @@ class Sends:
         self._stored_ids: set[str] = set()
         self._unclaimed: dict[str, deque[Note]] = {}
         """By their digests: the notes of earlier passes that no send of this pass has matched."""
-        self._unclaimed_at = Counter[tuple[str, int]]()
-        """How many of those have a target and a position."""
+        self._unclaimed_at = defaultdict[tuple[str, int], set[str]](set)
+        """The IDs of those, by their targets and positions."""
         self._at_pause: list[Callable[[], None]] = []
         self._indexes: dict[str, int] = {}
         """For each name of entries: the index of the next one."""
@@ -144,10 +149,11 @@ class Sends:
             if self.rules is not None:
                 return
             stored = (note for value in _values(rules.history, SENDS) for note in _decode_notes(value))
-            for note in {note.id: note for note in stored}.values():
+            latest = {note.id: note for note in stored}.values()
+            for note in sorted(latest, key=lambda note: note.answer is None):  # a body may have tried twice
                 self._stored_ids.add(note.id)
                 self._unclaimed.setdefault(note.digest, deque()).append(note)
-                self._unclaimed_at[note.target, note.position] += 1
+                self._unclaimed_at[note.target, note.position].add(note.id)
             for note, content in self._early:
                 note.digest = content.digests()[0]
             # No send matches a note without a digest.
@@ -171,7 +177,7 @@ class Sends:
             for digest in digests:
                 if equal := self._unclaimed.get(digest):
                     earlier = equal.popleft()
-                    self._unclaimed_at[earlier.target, earlier.position] -= 1
+                    self._unclaimed_at[earlier.target, earlier.position].discard(earlier.id)
                     return earlier
         note.digest = digests[0]
         return note
@@ -188,7 +194,7 @@ class Sends:
 
     def may_replace_stored(self, note: Note) -> bool:
         """Whether an earlier pass has sent something else to the same target at the same place."""
-        return self._unclaimed_at[note.target, note.position] > 0
+        return bool(self._unclaimed_at[note.target, note.position])
 
     def store(self, note: Note) -> None:
         """Let the next write store a note, if the job has steps."""
@@ -213,6 +219,8 @@ class Sends:
 
         once = Once(None if self.rules is None else note.answer, keep)  # a plain job may send it again
         once.note_at_pause = lambda *answer: self._at_pause.append(partial(keep, *answer))
+        if note.digest and note.id not in self.prepared:
+            once.note_failure = lambda: self._unclaimed.setdefault(note.digest, deque()).appendleft(note)
         once.id = note.id
         once.at_ms = note.at_ms
         once.is_repeatable = note.is_repeatable
