@@ -156,7 +156,7 @@ def test_a_row_in_conflict_becomes_one_failed_job(app, millpond_tasks, charge):
 
 def test_a_deferred_batch_cannot_take_the_id_of_another_task(app, charge, ship):
     charge.using(id="all").enqueue_many([(1,)])
-    record, (call,), _ = ship.using(id="all")._planned([(1,)], None, "wait")
+    record, (call,), _ = ship.using(id="all")._planned([ship.prepare(1).call], None, "wait", UNNOTED)
     member = Prepared(app.name, call, batch=record)
     assert not relay(app, member)
     assert len(rejected(app)) == 1
