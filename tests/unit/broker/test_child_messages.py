@@ -9,8 +9,9 @@ import pytest
 from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.core.storage.compaction import Rules
 from millpond_broker.schemas.checker.messages import LoadSchema, Question, ResolvedSchema, ValidateBatch
-from millpond_broker.storage.cleaning import CleanerMessage, CleaningJob, CleaningReport, DiskFailed
+from millpond_broker.storage.cleaning import CleaningJob, CleaningReport
 from millpond_broker.storage.segments import SegmentInfo
+from millpond_broker.storage.throttled_cleaning import CleanerMessage, DiskFailed, Finished
 
 JOB = CleaningJob(
     directory=Path("/a\n\udcff"),
@@ -35,7 +36,7 @@ JOB = CleaningJob(
     ("message", "kinds"),
     [
         (JOB, CleaningJob),
-        (CleaningReport(1, 2, None), CleanerMessage),
+        (Finished(CleaningReport(1, 2, None)), CleanerMessage),
         (DiskFailed(None, "a\nb"), CleanerMessage),
         (LoadSchema("s", 1, 2, ResolvedSchema("avro", "ä\ud800", "", (("a", "b", "c"),))), Question),
         (ValidateBatch("s", 1, 0, (3,), False, bytes(range(256))), Question),

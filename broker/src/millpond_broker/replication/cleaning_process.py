@@ -18,13 +18,17 @@ from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.log_cleaner import URGENT
 from millpond_broker.storage.cleaning import (
     CleanedSegment,
-    CleanerMessage,
     CleaningJob,
     CleaningReport,
-    DamageFound,
-    DiskFailed,
 )
 from millpond_broker.storage.scan import LogDamaged
+from millpond_broker.storage.throttled_cleaning import (
+    CleanerMessage,
+    DamageFound,
+    DiskFailed,
+    Finished,
+    Progress,
+)
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.log_cleaner")
 
@@ -57,8 +61,8 @@ class ProcessCleaning:
                     raise LogDamaged(offset, reason)
                 case DiskFailed(errno, reason):
                     raise OSError(errno, reason)
-                case CleaningReport() as report:
+                case Finished(report):
                     return report
-                case segment:
+                case Progress(segment):
                     take(segment)
         raise OSError(f"the process that cleans logs has ended with code {await process.wait()}")

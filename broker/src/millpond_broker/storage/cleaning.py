@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
@@ -23,7 +23,6 @@ from millpond.wire.records.batch import Batch
 from millpond.wire.records.compacted import keys_of
 from millpond.wire.records.frame import FRAME_BYTES, pack_frame
 from millpond.wire.records.header import CRC_START, BatchHeader
-from millpond_broker.child_messages import ChildMessage
 from millpond_broker.core.storage.compaction import SPAN_MAX, Compaction, Rules
 from millpond_broker.core.storage.key_map import BUCKETS_MAX, KeyMap
 from millpond_broker.core.storage.retention import segment_span_ms
@@ -88,7 +87,7 @@ class CleaningJob:
         return replace(self, is_urgent=True, spare_bytes=URGENT_SPARE_BYTES)
 
 
-class CleanedSegment(ChildMessage, frozen=True):
+class CleanedSegment(NamedTuple):
     """A new segment of `size_bytes` that replaces the segments from `base_offset` to `next_offset`."""
 
     base_offset: int
@@ -97,7 +96,7 @@ class CleanedSegment(ChildMessage, frozen=True):
     size_bytes_before: int
 
 
-class CleaningReport(ChildMessage, frozen=True):
+class CleaningReport(NamedTuple):
     """The summary of a compaction pass, yielded after all its segments."""
 
     cleaned_to: int
@@ -324,24 +323,6 @@ def _write_segment(
     written = [files.written_ms(segment_path(job.directory, info.base_offset)) for info in group]
     files.set_written_ms(segment.path, max(written))  # retention by age depends on it (rule 35)
     return segment.size_bytes
-
-
-class DamageFound(ChildMessage, frozen=True):
-    """A `LogDamaged` in the cleaner process."""
-
-    offset: int
-    reason: str
-
-
-class DiskFailed(ChildMessage, frozen=True):
-    """An `OSError` in the cleaner process."""
-
-    errno: int | None
-    reason: str
-
-
-CleanerMessage = CleanedSegment | CleaningReport | DamageFound | DiskFailed
-"""What the cleaner process sends to its broker."""
 
 
 class SegmentWriter:

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Final
 
-from millpond_broker.child_messages import from_line, to_line
-from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, DamageFound, DiskFailed, clean
+from millpond_broker.child_messages import ChildMessage, from_line, to_line
+from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.files import Files, OsFiles
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import TIME_INDEX_SUFFIX, segment_path
@@ -33,6 +33,36 @@ POLL_SECONDS: Final = 0.02
 """The time between two checks for the replacement: about as long as its syncs take."""
 
 
+class Progress(ChildMessage, frozen=True):
+    """A segment has been cleaned."""
+
+    segment: CleanedSegment
+
+
+class Finished(ChildMessage, frozen=True):
+    """The pass has ended."""
+
+    report: CleaningReport
+
+
+class DamageFound(ChildMessage, frozen=True):
+    """A `LogDamaged` in the cleaner process."""
+
+    offset: int
+    reason: str
+
+
+class DiskFailed(ChildMessage, frozen=True):
+    """An `OSError` in the cleaner process."""
+
+    errno: int | None
+    reason: str
+
+
+CleanerMessage = Progress | Finished | DamageFound | DiskFailed
+"""What the cleaner process sends to its broker."""
+
+
 class Pacer:
     """Sleeps after each piece of compaction work, to keep its rate within BYTES_PER_SECOND."""
 
@@ -51,10 +81,12 @@ def clean_throttled(job_line: bytes) -> Iterator[bytes]:
     job = from_line(job_line, CleaningJob)
     try:
         for result in clean(files, job, Pacer()):
-            if isinstance(result, CleanedSegment) and not job.is_dry:
-                yield from _keep_old_segments_open(files, job, result)
+            if isinstance(result, CleaningReport):
+                yield to_line(Finished(result))
+            elif job.is_dry:
+                yield to_line(Progress(result))
             else:
-                yield to_line(result)
+                yield from _keep_old_segments_open(files, job, result)
     except LogDamaged as error:
         yield to_line(DamageFound(error.offset, error.reason))
     except OSError as error:
@@ -77,7 +109,7 @@ def _keep_old_segments_open(files: Files, job: CleaningJob, cleaned: CleanedSegm
             for info in replaced
             if info.size_bytes >= HELD_BYTES_MIN
         ]
-        yield to_line(cleaned)
+        yield to_line(Progress(cleaned))
         deadline = time.monotonic() + HELD_SECONDS_MAX
         if not held:
             return

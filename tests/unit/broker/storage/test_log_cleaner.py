@@ -18,12 +18,13 @@ from millpond.wire.records.record import TopicPartition
 from millpond_broker.child_messages import from_line, to_line
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.storage import throttled_cleaning
-from millpond_broker.storage.cleaning import CleanerMessage, CleaningReport
+from millpond_broker.storage.cleaning import CleaningReport
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.options import CompactionOptions
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import segment_path
+from millpond_broker.storage.throttled_cleaning import CleanerMessage
 from tests.support import prompt_cleaner
 
 STEP_BACK = """
@@ -81,9 +82,9 @@ def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypa
     monkeypatch.setattr(throttled_cleaning, "HELD_SECONDS_MAX", 3600.0)  # it has to notice the replacement
     log, job = log_and_job(tmp_path)
     lines = throttled_cleaning.clean_throttled(to_line(job))
-    assert log.put_cleaned(job, from_line(next(lines), CleanerMessage))
+    assert log.put_cleaned(job, from_line(next(lines), CleanerMessage).segment)
     assert len(removed_but_open(tmp_path)) == 1
-    assert from_line(next(lines), CleanerMessage) == CleaningReport(20, 19, None)
+    assert from_line(next(lines), CleanerMessage).report == CleaningReport(20, 19, None)
     assert not removed_but_open(tmp_path)
     log.abandon()
 
