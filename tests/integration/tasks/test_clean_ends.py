@@ -20,7 +20,7 @@ def test_a_ttl_does_not_end_a_job_that_has_begun_its_steps(millpond_tasks, grace
     def charge() -> None:
         tries.append(current().step_id)
         if len(tries) == 1:
-            raise Snooze(60)  # which stores nothing about the step
+            raise Snooze(60)
 
     @App("shop").task(graceful_cancel=graceful)
     def fulfil() -> None:
@@ -50,7 +50,7 @@ def test_a_retry_after_the_ttl_goes_on(world):
 # --- renamed steps --------------------------------------------------------------------------------------
 
 
-def ids_through(releases, before_pass=lambda _: None):
+def ids_through(releases, before_pass=lambda _: None, snooze=0.5):
     """Interrupt a step once in each release, which is its former name or "", and its name. Returns for each
     try the name from which its ID is derived.
     """
@@ -61,7 +61,7 @@ def ids_through(releases, before_pass=lambda _: None):
         seen.append(ids[current().step_id])
         before_pass(len(seen))
         if len(seen) < len(releases):
-            raise Snooze(0.5)
+            raise Snooze(snooze)
 
     @App("shop").task
     def fulfil() -> None:
@@ -84,8 +84,9 @@ def ids_through(releases, before_pass=lambda _: None):
         ([("", "a"), ("a", "b"), ("", "a")], "aaa"),
     ],
 )
-def test_an_interrupted_step_keeps_its_id_through_declared_renames(releases, expected):
-    assert ids_through(releases) == expected
+@pytest.mark.parametrize("snooze", [0.5, 60])
+def test_an_interrupted_step_keeps_its_id_through_declared_renames(releases, expected, snooze):
+    assert ids_through(releases, snooze=snooze) == expected
 
 
 @pytest.mark.usefixtures("millpond_tasks")
@@ -152,6 +153,22 @@ def test_plain_jobs_that_wait_for_each_other_end(world):
     assert len({job.result(WAIT) for job in jobs}) == 1
 
 
+def test_one_of_the_children_that_wait_for_each_others_locks_fails(world):
+    @world.app.task(limit=(1, "{account}"))
+    def move(account: str, target: str = "") -> None:
+        if target:
+            current().wait("go")
+            current().call("credit", move.later(target))
+
+    jobs = [move.enqueue(*pair) for pair in ("ab", "ba")]
+    world.start()
+    world.until(lambda: all(job.info().step == "go" for job in jobs))
+    for job in jobs:
+        job.signal("go")
+    world.until(lambda: all(job.info().is_final for job in jobs))
+    assert sorted(job.info().state for job in jobs) == ["done", "failed"]
+
+
 # --- clean-up -------------------------------------------------------------------------------------------
 
 
@@ -181,3 +198,50 @@ def test_the_next_job_runs_after_the_clean_up(world, option):
     first.signal("refunded")
     last.result(WAIT)
     assert (last.is_new, ran) == (True, ["ann", "released", "eve"])
+
+
+def test_a_clean_up_gets_the_result_of_a_job_with_its_own_key(world):
+    ran = []
+
+    @world.app.task(unique="{host}")
+    def deploy(host: str, version: str) -> None:
+        try:
+            current().step("install", ran.append, version)
+            if version == "new":
+                current().wait("never")
+        except JobCancelled:
+            with current().undoing():
+                current().step("back", lambda: deploy.enqueue(host, "old").result())
+
+    job = deploy.enqueue("a", "new")
+    world.start(concurrency=2)
+    world.until(lambda: job.info().step == "never")
+    job.cancel()
+    world.until(lambda: job.info().is_final)
+    assert ran == ["new", "old"]
+
+
+def test_two_clean_ups_with_one_key_do_not_wait_for_each_other(world):
+    @world.app.task(unique="{room}")
+    def book(room: int) -> None:
+        try:
+            current().step("book", int)
+            current().wait("never")
+        except JobCancelled:
+            with current().undoing():
+                current().wait("refunded")
+
+    def cancel(job):
+        world.until(lambda: job.info().step == "never")
+        job.cancel()
+        world.until(lambda: job.info().step == "refunded")
+
+    world.start()
+    cancel(first := book.enqueue(7))
+    second = book.enqueue(7)
+    first.signal("refunded")
+    cancel(second)
+    first.retry()
+    first.cancel()
+    second.signal("refunded")
+    world.until(lambda: second.info().is_final)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from millpond._jobs.call import Pause, TaskCall, key_of, order_of
 from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.status import Progress, Status
+from millpond.tasks._raised import Deadlock
 from millpond.tasks._rules.attempts import (
     AttemptOutcome,
     Attempts,
@@ -199,9 +200,10 @@ async def attempt(
                 return None
             order, lane = _corrections(task, call)
             lock = _lock_of(attempts, task, call)
-    except InvalidArguments as error:
-        outcome = outcome_of_error("unfit", error)
-    has_gone_back = (lock or call.follows) and await attempts.must_wait(call, lease, lock)
+        has_gone_back = bool(lock or call.follows) and await attempts.must_wait(call, lease, lock)
+    except (InvalidArguments, Deadlock) as error:
+        has_gone_back = False
+        outcome = outcome_of_error("fail" if isinstance(error, Deadlock) else "unfit", error)
     may_enter = not has_gone_back and (enter is None or task is None or await enter(task))
     if not may_enter:
         return None

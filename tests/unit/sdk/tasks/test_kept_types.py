@@ -14,6 +14,7 @@ from typing import Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import numpy as np
 import pydantic
 import pytest
 from msgspec import Raw, json
@@ -102,6 +103,24 @@ def on_each_way(app, kind, value):
 )
 def test_a_value_keeps_its_type_where_the_annotation_is_open(app, kind, wrap, value):
     assert list(map(repr, on_each_way(app, kind, wrap(value)))) == [repr(wrap(value))] * 6
+
+
+def test_an_array_of_one_number_stays_an_array(app):
+    assert [type(each) for each in on_each_way(app, Any, np.array([0.5]))] == [np.ndarray] * 6
+
+
+class Wallet(pydantic.BaseModel):
+    cards: set[str]
+    note: Any = None
+
+    @pydantic.field_serializer("cards")
+    def mask(self, cards):
+        return {"*" + card[-4:] for card in cards}
+
+
+def test_what_a_serializer_hides_is_not_sent(app):
+    seen = on_each_way(app, Wallet, Wallet(cards={"4111111111111111"}))
+    assert [each.cards for each in seen] == [{"*1111"}] * 6
 
 
 def test_a_subclass_of_dict_keeps_its_type_although_it_equals_its_json(app):

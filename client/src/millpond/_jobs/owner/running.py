@@ -135,6 +135,8 @@ def _may_change(status: Status, delivery: Delivery) -> bool:
 
 def _held_by(status: Status, delivery: Delivery) -> Status:
     """Return the status of a job that this delivery has begun."""
+    if status.call.follows:  # its worker has waited for that job
+        status = replace(status, call=replace(status.call, follows=""))
     if status.has_begun and status.holder_id == delivery.id:
         return status
     return replace(status, has_begun=True, holder=(*delivery.rank, delivery.id))

@@ -45,6 +45,7 @@ from millpond._jobs.owner.commands import (
 from millpond._jobs.ownership import trace_fields
 from millpond._jobs.status import BATCH_INCOMPLETE, Progress, Status, has_expired, put_of
 from millpond.tasks._rules.batches import keep_batch
+from millpond.tasks._rules.deadlocks import Waiter, check_wait, waits_for
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.leftovers import keep_unread
 from millpond.tasks._rules.locks import Lock
@@ -237,13 +238,19 @@ class Attempts:
 
     async def must_wait(self, call: TaskCall, lease: Lease, lock: Lock | None) -> bool:
         """Give a message back for a while if another job holds its lock (rule J22), or an earlier job with
-        its unique key still undoes its steps (rule J5). Returns whether it has.
+        its unique key still undoes its steps (rule J5). Returns whether it has. Raises Deadlock if the
+        holder waits for this job.
         """
         earlier = await self._jobs.read(call.follows) if call.follows not in ("", call.id) else None
         follows_clean_up = earlier is not None and earlier.is_undoing and earlier.may_still_run
-        if not follows_clean_up and (lock is None or await lock.admits()):
-            return False
-        lease.release(_pause_after(self._port.now_ms() - call.runnable_ms))
+        pause_s = _pause_after(self._port.now_ms() - call.runnable_ms)
+        if not follows_clean_up or await waits_for(self._port, call.follows, call.id):
+            holder = "" if lock is None else await lock.blocker()
+            if not holder:
+                return False
+            if call.member:  # a child, whose parent may hold another lock
+                await check_wait(self._port, Waiter(call, call.id), [holder], pause_ms=round(1000 * pause_s))
+        lease.release(pause_s)
         return True
 
     async def admit(

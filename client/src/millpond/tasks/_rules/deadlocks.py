@@ -1,8 +1,8 @@
 """Finds jobs that wait for each other (rule J23).
 
-A job waits for its children, for its line, and for the results that its body asks for. A line waits for its
-first job. `passes` searches these waits after it has enqueued children, and `waiting` while a body waits for
-a result.
+A job waits for its children, for its line, for the holder of its lock, and for the results that its body asks
+for. A line waits for its first job. `passes` searches these waits after it has enqueued children, `attempts`
+while a child waits for a lock, and `waiting` while a body waits for a result.
 """
 
 from __future__ import annotations
@@ -169,14 +169,19 @@ def _described(cycle: _Cycle) -> str:
     return f"these jobs wait for each other: {' -> '.join(names):.1500}"
 
 
-async def check_wait(port: Port, waiter: Waiter, awaited: Sequence[str]) -> None:
+async def waits_for(port: Port, job: str, other: str) -> bool:
+    """Whether a job cannot end before the other has."""
+    return bool((await _find(port, other, [job], follows_notes=True)).ids)
+
+
+async def check_wait(port: Port, waiter: Waiter, awaited: Sequence[str], *, pause_ms: int = 0) -> None:
     """Raise Deadlock if one of the `awaited` jobs cannot end before the waiter has. Of several waits for
-    results in one cycle, only the latest raises it.
+    results in one cycle, only the latest raises it. The waiter checks again after `pause_ms`.
     """
     job, wait_id = waiter.call.id, waiter.wait_id
     if wait_id:
         with suppress(MillpondError):  # the next search repeats it
-            await port.put([Put(_AWAITS + job, encode(_Note(wait_id, awaited)), None, NOTE_MS)])
+            await port.put([Put(_AWAITS + job, encode(_Note(wait_id, awaited)), None, pause_ms + NOTE_MS)])
     cycle = await _find(port, job, awaited, follows_notes=bool(wait_id))
     if cycle.ids and all(other < wait_id for other in cycle.wait_ids):
         raise Deadlock(f"{_described(cycle)}. Run the job as a child, with current().call, or do not wait")

@@ -32,8 +32,8 @@ class Lock:
         self._holders: list[str] = []
         """The job that has waited first, and then its descendants that have the same lock."""
 
-    async def admits(self) -> bool:
-        """Whether each holder before this job has ended, or waits for this job."""
+    async def blocker(self) -> str:
+        """Return the first holder before this job that has not ended, and is not its ancestor."""
         (stored,) = await self._port.get([self._key])
         self._holders = _decode_holders(stored.value or b"[]")
         for holder in list(self._holders):
@@ -43,8 +43,8 @@ class Lock:
             if status is None or not status.may_still_run:
                 await self._remove(holder)
             elif not await self._descends_from(holder):
-                return False
-        return True
+                return holder
+        return ""
 
     async def hold(self) -> None:
         """Keep other jobs out until this run has ended."""

@@ -645,6 +645,8 @@ class StepCall:
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
             result, error = await self._try(function, step)
+            if isinstance(error, Snooze) and not self._rules.noted_name(self.name):
+                self._rules.note_name(self.name, self.name)  # a later release may rename it (rule J25)
             is_no_failure = not isinstance(error, Exception) or isinstance(error, Snooze)
             if error is not None and is_no_failure:  # such as Suspended or SystemExit, which are not stored
                 raise error

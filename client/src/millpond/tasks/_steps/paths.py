@@ -105,8 +105,9 @@ class Path:
         # An added wait may have ended the pass that followed the interruption.
         may_be_interrupted = rules.notes_renames and (rules.may_follow_interruption or self._has_additions)
         first_name = name
-        if may_be_interrupted and name not in rules.history.steps:
-            first_name = next(filter(None, map(rules.noted_name, former)), former[0])
+        if name not in rules.history.steps:
+            noted = next(filter(None, map(rules.noted_name, former)), "")
+            first_name = noted or (former[0] if may_be_interrupted else name)
         rules.note_name(name, first_name)
 
     def is_added(self, name: str) -> bool:

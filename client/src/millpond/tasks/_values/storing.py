@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from millpond._jobs.call import NULL, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._serde.arrays import is_numpy, layout_of, to_plain, with_layout
-from millpond._serde.core_schemas import written_field
+from millpond._serde.core_schemas import serialized_fields, written_field
 from millpond._serde.fields import MISSING, has_fields, is_base_model, parts_of
 from millpond._serde.nested_times import with_plain_times
 from millpond._serde.pairs import paired_parts, read_back, with_sorted_sets
@@ -145,15 +145,15 @@ def sent_value(
         raise Unstorable(f"{error!s:.400}") from None
 
 
-def _has_same_types(value: Any, read: object, converter: Json[Any]) -> bool:
+def _has_same_types(value: Any, read: Any, converter: Json[Any]) -> bool:
     """Whether a value that equals what was read certainly needs no shape."""
     if not is_plain_json(converter):
         return type(read) in SCALARS or not has_part(converter, BEYOND_EQUALITY)
     try:
-        marshal.dumps(value)  # the fastest search for subclasses of the built-in types, such as a Counter
+        # The fastest search for other types than the built-in ones, such as a Counter or an array.
+        return marshal.dumps(value, 2) == marshal.dumps(read, 2)
     except ValueError:
         return False
-    return True
 
 
 def _with_copies(read: Any, shape: Shape) -> Shape:
@@ -342,6 +342,8 @@ class _Comparison:
             converted_before = self._converted_models
             may_be_changed = has_hook and _differ(sent_part, part)
             shape = self.shape_of(sent_part, part)
+            if shape is not None and field in serialized_fields(sent.__class__) and _has_copy(shape):
+                shape = None  # what a serializer hides must not travel in the shape
             if may_be_changed and converted_before == self._converted_models:
                 with suppress(ClassMissing):  # a sender's class need not be found
                     set_field(read, field, own_value(part, shape))
@@ -354,6 +356,10 @@ class _Comparison:
                 name, parts=parts, unset=tuple(sorted(read.model_fields_set - sent.model_fields_set))
             )
         return Shape(name, parts=parts)
+
+
+def _has_copy(shape: Shape) -> bool:
+    return shape.copy is not None or any(_has_copy(it) for it in (shape.each, *shape.parts.values()) if it)
 
 
 def _is_same_json(sent: Any, read: Any) -> bool:
