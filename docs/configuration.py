@@ -37,10 +37,9 @@ MILLPOND_LIMITS__BATCH_BYTES_MAX=1000000
 A broker refuses to start if a section or key is unknown, a value
 is out of range, or settings conflict; the error names the key. Times are in ms, sizes in bytes.
 
-Two settings are available only as environment variables. `MILLPOND_HOLD_FEATURE_LEVEL`
+`MILLPOND_HOLD_FEATURE_LEVEL` is available only as an environment variable, and
 [keeps an upgrade reversible](../operate/upgrades.md#try-a-release-before-you-commit-to-it).
-`MILLPOND_DEFAULT_LISTEN` applies if `broker.listen` is not set; the image and the chart set it to
-`0.0.0.0:7070`.
+The image sets its own values as `MILLPOND_DEFAULT_SECTION__KEY`, which every other source overrides.
 """
 
 TOPIC_HEAD = """

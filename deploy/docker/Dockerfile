@@ -35,9 +35,9 @@ COPY deploy/docker/ready.py deploy/docker/secret.py deploy/docker/certificates.p
 ENV PATH=/opt/venv/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \
-    MILLPOND_BROKER__DATA_DIR=/var/lib/millpond \
-    MILLPOND_DEFAULT_LISTEN=0.0.0.0:7070 \
-    MILLPOND_HTTP__LISTEN=0.0.0.0:7072
+    MILLPOND_DEFAULT_BROKER__DATA_DIR=/var/lib/millpond \
+    MILLPOND_DEFAULT_BROKER__LISTEN=0.0.0.0:7070 \
+    MILLPOND_DEFAULT_HTTP__LISTEN=0.0.0.0:7072
 USER 10001:10001
 WORKDIR /var/lib/millpond
 VOLUME /var/lib/millpond

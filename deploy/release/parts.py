@@ -133,7 +133,7 @@ def chart(build: Build) -> str:
     versions = ("--version", semver(build.version), "--app-version", build.version)
     build.run("helm", "package", build.source / "deploy/helm/millpond", *versions, "--destination", build.out)
     made = _made(build, f"millpond-{semver(build.version)}.tgz")
-    required = ("--set", "clusterSecret=secret")
+    required = ("--set", "clusterSecret=secret,security.required=true")
     build.run("helm", "lint", "--strict", made, *required)
     described = build.run("helm", "show", "chart", made)
     _expect("the chart's appVersion", _values_of("appVersion", described), {build.version})

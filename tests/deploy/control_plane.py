@@ -66,7 +66,7 @@ class ControlPlane:
             "--kubeconfig",
             self.directory / "config",
             "--set",
-            ",".join(("clusterSecret=s", *values)),
+            ",".join(("clusterSecret=s", "security.required=false", *values)),
             *options,
         ]
         environment = {"PATH": os.environ["PATH"], "HOME": str(self.directory)}

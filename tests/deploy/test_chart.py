@@ -111,7 +111,7 @@ pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="no helm: m
 
 def helm(tmp_path: Path, values: dict[str, Any], release: str = "log") -> subprocess.CompletedProcess[str]:
     file = tmp_path / "values.json"
-    file.write_text(json.dumps(values))
+    file.write_text(json.dumps(values | {"security": {"required": False} | values.get("security", {})}))
     command = ["helm", "template", release, CHART, "--namespace", "shop", "--values", file]
     return subprocess.run([*command, "--kube-version", "1.33.0"], capture_output=True, text=True, check=False)
 
@@ -146,7 +146,6 @@ def test_brokers_know_each_other_by_names_that_need_no_readiness(tmp_path: Path)
     domain = "log-millpond-brokers.shop.svc.cluster.local"
     voters = ",".join(f"{number}@log-millpond-{number}.{domain}:7071" for number in (1, 2, 3))
     assert told["MILLPOND_CLUSTER__VOTERS"] == voters
-    assert told["MILLPOND_DEFAULT_LISTEN"] == "0.0.0.0:7070"
     assert found["Service", "log-millpond-brokers"]["spec"]["publishNotReadyAddresses"]
     assert told["MILLPOND_LIMITS__PRODUCE_BYTES_MAX"] == "268435456"
     assert told["MILLPOND_QUEUES__WEBHOOK_NETWORKS"] == "10.0.0.0/8"
@@ -242,6 +241,7 @@ def test_an_upgrade_without_a_change_restarts_nothing(tmp_path: Path) -> None:
     ("values", "why"),
     [
         ({}, "clusterSecret"),
+        ({**SECRET, "security": {"required": None}}, "security.required is not set"),
         ({**SECRET, "broker": {"replica": 5}}, "replica"),
         ({**SECRET, "broker": {"replicas": 1}}, "the cluster would never start"),
         ({**SECRET, "tls": {"issuerRef": {"name": "ours"}}}, "needs tls.secretName"),
@@ -282,6 +282,7 @@ def test_values_that_cannot_work_are_refused(tmp_path: Path, values: dict[str, A
 
 def test_there_is_no_secret_in_the_defaults(tmp_path: Path) -> None:
     assert yaml.safe_load((CHART / "values.yaml").read_text())["clusterSecret"] == ""
+    assert yaml.safe_load((CHART / "values.yaml").read_text())["security"]["required"] is None
     assert not [kind for kind, _ in rendered(tmp_path, EVERYTHING) if kind == "Secret"]
 
 
@@ -418,7 +419,16 @@ def test_a_broker_has_the_ports_of_its_pod_and_stops_within_its_grace(tmp_path: 
     variables = {
         name: value.replace("$(POD_NAME)", "log-millpond-1") for name, value in environment(brokers).items()
     }
-    config = load(None, variables | {"MILLPOND_BROKER__ID": "1", "MILLPOND_BROKER__DATA_DIR": "data"}, {})
+    config = load(
+        None,
+        variables
+        | {
+            "MILLPOND_BROKER__ID": "1",
+            "MILLPOND_BROKER__DATA_DIR": "data",
+            "MILLPOND_DEFAULT_BROKER__LISTEN": "0.0.0.0:7070",
+        },
+        {},
+    )
     pod = brokers["spec"]["template"]["spec"]
     assert pod["terminationGracePeriodSeconds"] == 2 * config.limits.stop_timeout_ms / 1000 + 30
     ports = {each["name"]: each["containerPort"] for each in pod["containers"][0]["ports"]}

@@ -199,7 +199,11 @@ def test_a_broker_gets_its_rack_from_its_node(plane: ControlPlane, tmp_path: Pat
     assert run_on("b") == "node b has no label example.com/row, which broker.rack names\n"
     assert run_on("a") == ""
     assert pod["containers"][0]["args"] == ["broker", "--config", container["args"][-1]]
-    others = {"MILLPOND_BROKER__ID": "1", "MILLPOND_BROKER__DATA_DIR": "data"}
+    others = {
+        "MILLPOND_BROKER__ID": "1",
+        "MILLPOND_BROKER__DATA_DIR": "data",
+        "MILLPOND_DEFAULT_BROKER__LISTEN": "0.0.0.0:7070",
+    }
     assert load(file, others, {}).broker.rack == "row-7"
 
 

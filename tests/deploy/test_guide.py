@@ -89,12 +89,13 @@ class Node:
         spec = self._plane.must("GET", f"{APPS}/statefulsets/millpond")["spec"]["template"]["spec"]
         variables = {each["name"]: each.get("value") for each in spec["containers"][0]["env"]}
         is_secured = variables.get("MILLPOND_SECURITY__REQUIRED") == "true"
-        if is_secured not in self._brokers:
+        path = variables.get("MILLPOND_SECURITY__FIRST_TOKEN_FILE")
+        if (is_secured, path) not in self._brokers:
             config: dict[str, Any] = {"security.required": is_secured}
-            if path := variables.get("MILLPOND_SECURITY__FIRST_TOKEN_FILE"):
+            if path:
                 config["security.first_token_file"] = _placed(path, self._mount(spec))
-            self._brokers[is_secured] = self._cleanup.enter_context(LocalCluster(config=config))
-        return self._brokers[is_secured]
+            self._brokers[is_secured, path] = self._cleanup.enter_context(LocalCluster(config=config))
+        return self._brokers[is_secured, path]
 
     def run(self, command: list[str], **variables: str) -> str:
         environment = {"PATH": PATH, "PYTHONPATH": os.environ.get("PYTHONPATH", ""), **variables}
@@ -230,7 +231,9 @@ def test_the_guide_can_be_followed_from_its_first_block_to_its_last(
 
         reader.follow("Install")
         assert images() == {_built_and_pushed(tmp_path / "docker.log")}
-        assert node.broker().bootstrap in node.run(shlex.split((tmp_path / "exec.log").read_text()))
+        (tmp_path / "admin-token").write_text(node.broker().admin_token)
+        status = (tmp_path / "exec.log").read_text().replace("/var/lib/millpond", str(tmp_path))
+        assert node.broker().bootstrap in node.run(shlex.split(status))
 
         reader.shell("helm uninstall millpond --cascade foreground --wait")  # the next block installs anew
         (tmp_path / "cluster.yaml").write_text("topics:\n  orders: {}\n")

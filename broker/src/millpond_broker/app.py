@@ -396,6 +396,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         group_retention_ms=limits.group_retention_ms,
         stop_seconds_max=limits.stop_timeout_ms / 1000,
         security_required=config.security.required,
+        requires_certificate=config.requires_certificate,
         check_last_address=require_local if config.is_local_by_default else None,
         administrators=config.security.administrators,
         first_token=read_first_token(config.security.first_token_file),

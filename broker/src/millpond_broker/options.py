@@ -51,6 +51,8 @@ class BrokerOptions:
     """The options for verifying logs in the background."""
     security_required: bool = False
     """Whether callers have to authenticate."""
+    requires_certificate: bool = False
+    """Whether the port admits only clients with a certificate."""
     check_last_address: Callable[[str], None] | None = None
     """Gets the client address of the broker's last run before it registers, and raises to stop the start.
     Only for a broker without peers, whose metadata is current by then."""

@@ -86,7 +86,8 @@ tls:
 
 # Whether callers have to show a token. Each broker has the first one in /var/lib/millpond/admin-token.
 security:
-  required: false
+  # There is no default. With false, every pod that reaches a broker can read and delete everything.
+  required: null
   administrators: [admin]
   # A Secret whose key `token` a new cluster accepts for its first administrator:
   #   kubectl create secret generic millpond-admin --from-literal=token="mpt_first_$(openssl rand -hex 24)"

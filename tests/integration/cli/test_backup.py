@@ -113,13 +113,25 @@ def test_a_damaged_backup_is_refused_in_one_line(cli: Cli, tmp_path: Path) -> No
     assert any(file.name in refused["reason"] for file in files)
 
 
+def test_backups_end_if_they_keep_failing(cli: Cli, tmp_path: Path) -> None:
+    topic = cli.topic(partitions=1)
+    words = ("backup", str(tmp_path), "--topic", topic, "--every", "1s", "-o", "json")
+    with cli.start(*words) as process, millpond.sync.connect(cli.bootstrap) as client:
+        try:
+            assert json.loads(process.stdout.readline())["topics"] == 1
+            client.admin.delete_topic(topic)
+            assert process.wait(60) == 1
+        finally:
+            process.terminate()
+
+
 def test_backups_repeat_and_outlast_a_failure(cli: Cli, tmp_path: Path) -> None:
     topic, where = cli.topic(partitions=1), str(tmp_path)
     assert misused(cli, "backup", where, "--every", "1m", "--dry-run") == {"--every", "--dry-run"}
     assert misused(cli, "backup", "x", "--every", "1m", "--data-dir", where) == {"--every", "--data-dir"}
     assert misused(cli, "backup", where, "--every", "0") == {"--every"}
     assert "missing" in cli.refusal("backup", where, "--every", "1m", "--topic", "missing")
-    words = ("backup", where, "--topic", topic, "--every", "1s", "--keep", "1", "-o", "json")
+    words = ("backup", where, "--topic", topic, "--every", "2s", "--keep", "1", "-o", "json")
     with cli.start(*words) as process, millpond.sync.connect(cli.bootstrap) as client:
         try:
             assert json.loads(process.stdout.readline())["topics"] == 1

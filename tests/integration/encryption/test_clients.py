@@ -13,7 +13,8 @@ import pytest
 
 import millpond
 from millpond._local.certificates import Authority, scopes_for
-from millpond.errors import ClusterUnavailable
+from millpond.backup import back_up, opened, restore
+from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
 from tests.support.waiting import until
@@ -137,3 +138,20 @@ async def test_a_broker_uses_a_new_certificate_without_a_restart(tmp_path: Path)
             await until(lambda: "certificate_not_replaced" in cluster.logs(0), seconds=REPLACED_SECONDS)
             async with cluster.client(ca=ca) as another:
                 assert await another.admin.list_topics() == []
+
+
+async def test_a_backup_of_a_cluster_with_client_certificates_is_not_restored_into_an_open_one(
+    mutual, tmp_path
+):
+    cluster, authority = mutual
+    own = authority.client("backup")
+    options = {"ca": authority.certificate, "certificate": own.certificate, "key": own.key}
+    async with cluster.client(**options) as client, opened(str(tmp_path)) as store:
+        await client.admin.create_topic("secrets", partitions=1)
+        await back_up(client, store)
+        await client.admin.delete_topic("secrets")
+        with LocalCluster() as exposed:
+            async with exposed.client() as other:
+                with pytest.raises(InvalidRequest):
+                    await restore(other, store)
+                assert await other.admin.list_topics() == []

@@ -50,9 +50,9 @@ def _service(broker: int, **environment: str) -> dict[str, Any]:
 def _config(service: dict[str, Any]) -> Config:
     """As the broker in it reads it."""
     image = {
-        "MILLPOND_BROKER__DATA_DIR": "/var/lib/millpond",
-        "MILLPOND_DEFAULT_LISTEN": "0.0.0.0:7070",
-        "MILLPOND_HTTP__LISTEN": "0.0.0.0:7072",
+        "MILLPOND_DEFAULT_BROKER__DATA_DIR": "/var/lib/millpond",
+        "MILLPOND_DEFAULT_BROKER__LISTEN": "0.0.0.0:7070",
+        "MILLPOND_DEFAULT_HTTP__LISTEN": "0.0.0.0:7072",
     }
     assert all(f"{name}={value}" in (IMAGE / "Dockerfile").read_text() for name, value in image.items())
     # Compose passes a variable without a value only if the shell has it.

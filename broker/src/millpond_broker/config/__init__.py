@@ -42,8 +42,8 @@ NAMES_MAX: Final = 100
 """The most entries in a setting that is a list of names."""
 SECURED_LISTEN: Final = "0.0.0.0:7070"
 """The default `broker.listen` of a broker that authenticates its clients."""
-DEFAULT_LISTEN_VARIABLE: Final = "MILLPOND_DEFAULT_LISTEN"
-"""The container image's default `broker.listen`. Unlike MILLPOND_BROKER__LISTEN, it yields to a file."""
+DEFAULT_PREFIX: Final = "MILLPOND_DEFAULT_"
+"""Begins the variables with the container image's values, which yield to a file."""
 
 
 # --- fields ------------------------------------------------------------------------------------------
@@ -313,6 +313,11 @@ class Config:
     is_local_by_default: bool = False
     """Whether the broker listens on loopback only because it is unsecured and `broker.listen` is not set."""
 
+    @property
+    def requires_certificate(self) -> bool:
+        """Whether only clients with a certificate can connect."""
+        return self.tls.client_ca is not None and not self.tls.optional
+
 
 SECTIONS: Final[Mapping[str, type]] = MappingProxyType(
     {
@@ -339,30 +344,43 @@ _FIELDS: Final = MappingProxyType(
 
 
 def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, str]) -> Config:
-    """Load the configuration: values from the file, overridden by `environ`, overridden by `overrides`.
+    """Load the configuration from the image's defaults, the file, `environ` and `overrides`. The last wins.
 
     Environment variables are called MILLPOND_SECTION__KEY, the keys of `overrides` are section.key. Both have
     text values, in which several voters are separated by commas. Raises InvalidConfig.
     """
-    values: dict[str, Any] = {}
-    if listen := environ.get(DEFAULT_LISTEN_VARIABLE):
-        values["broker.listen"] = _parse_text("broker.listen", listen, f" (in {DEFAULT_LISTEN_VARIABLE})")
-    for key, value in _read_file_values(path).items():
-        values[key] = _parse(key, value)
-    for name, text in sorted(environ.items()):
+    for name in sorted(environ):
         if name.startswith(ENVIRONMENT_PREFIX) and "FEATURE_LEVEL" in name and name != HOLD_VARIABLE:
             # Ignoring a misspelled hold would make an upgrade final.
             raise InvalidConfig(key=_printable_key(name), reason=f"unknown variable{_did_you_mean(name, {})}")
-        # Names without a double underscore, such as MILLPOND_BOOTSTRAP, belong to the client.
-        if name.startswith(ENVIRONMENT_PREFIX) and "__" in (rest := name[len(ENVIRONMENT_PREFIX) :]):
-            section, _, key = rest.lower().partition("__")
-            values[f"{section}.{key}"] = _parse_text(
-                f"{section}.{key}", text, f" (in {_printable_key(name)})"
-            )
+    defaults = _values_in(environ, DEFAULT_PREFIX)
+    values: dict[str, Any] = defaults | {
+        key: _parse(key, value) for key, value in _read_file_values(path).items()
+    }
+    own = {name: text for name, text in environ.items() if not name.startswith(DEFAULT_PREFIX)}
+    values |= _values_in(own, ENVIRONMENT_PREFIX)
     for key, text in overrides.items():
         values[key] = _parse_text(key, text, "")
+    _check_data_is_not_left(defaults.get("broker.data_dir"), values.get("broker.data_dir"))
     hold = _parse_hold(environ.get(HOLD_VARIABLE, "").strip())
     return dataclasses.replace(_build_config(values), feature_level_hold=hold)
+
+
+def _values_in(environ: Mapping[str, str], prefix: str) -> dict[str, Any]:
+    """Names without a double underscore, such as MILLPOND_BOOTSTRAP, belong to the client."""
+    values = {}
+    for name, text in sorted(environ.items()):
+        if name.startswith(prefix) and "__" in (rest := name.removeprefix(prefix)):
+            key = rest.lower().replace("__", ".", 1)
+            values[key] = _parse_text(key, text, f" (in {_printable_key(name)})")
+    return values
+
+
+def _check_data_is_not_left(default: Path | None, chosen: Path | None) -> None:
+    """Raise InvalidConfig if a broker would start empty, although the image's directory has its data."""
+    if default and chosen and (default / "identity").exists() and not (chosen / "identity").exists():
+        reason = f"is {chosen}, but the broker's data are in {default}; move them, or remove the setting"
+        raise InvalidConfig(key="broker.data_dir", reason=reason)
 
 
 def _parse_hold(text: str) -> int | None:
@@ -403,8 +421,7 @@ def _build_config(values: Mapping[str, Any]) -> Config:
 
 def _with_default_listen(config: Config) -> Config:
     """Let a broker without `broker.listen` serve other machines only if it authenticates its clients."""
-    requires_certificate = config.tls.client_ca is not None and not config.tls.optional
-    if config.security.required or requires_certificate:
+    if config.security.required or config.requires_certificate:
         return dataclasses.replace(config, broker=dataclasses.replace(config.broker, listen=SECURED_LISTEN))
     return dataclasses.replace(config, is_local_by_default=True)
 

@@ -60,6 +60,7 @@ class AccessService:
             groups=sorted(caller.principal.groups),
             tenant=caller.tenant,
             secured=self._broker.access.is_required,
+            requires_certificate=self._broker.options.requires_certificate,
             rights=[
                 pb.OwnRight(operation=operation, resource=str(resource))
                 for operation, resource in shown_rights

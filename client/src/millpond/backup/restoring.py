@@ -26,7 +26,7 @@ from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
 from millpond._transport.backup.calls import read_metadata, topic_of
-from millpond._transport.backup.standby import own_name
+from millpond._transport.backup.standby import requires_credentials
 from millpond.backup import _replacing as replacing
 from millpond.backup._beginnings import restore_beginnings
 from millpond.backup._concurrency import run_bounded
@@ -213,7 +213,7 @@ async def restore_rights(
 
 async def _check_secured(client: Client, snapshot: Snapshot) -> None:
     """Raise InvalidRequest if the cluster would give everybody the data of a secured one."""
-    if snapshot.requests.get(IS_SECURED) and await own_name(client.connection) is None:
+    if snapshot.requests.get(IS_SECURED) and not await requires_credentials(client.connection):
         raise InvalidRequest(
             reason=f"snapshot {snapshot.id} is of a cluster that requires credentials, but this one does not,"
             " so anyone could read the data. Set security.required in its brokers, or start it with"

@@ -26,7 +26,7 @@ from millpond._core.backup.snapshot import (
 )
 from millpond._transport.backup import calls
 from millpond._transport.backup.not_standby import check_not_standby
-from millpond._transport.backup.standby import own_name
+from millpond._transport.backup.standby import requires_credentials
 from millpond.backup._copying import Copier, Earlier, Records
 from millpond.backup._copying import Progress as Progress  # noqa: PLC0414 - programs import it from here
 from millpond.backup._copying import Silent as Silent  # noqa: PLC0414 - as above
@@ -284,7 +284,7 @@ class _BackupRun:
         copied = await copier.run(is_dry=is_dry)
         stored = await calls.read_metadata(client.connection, client.connection.deadline(None))
         stopped = self._scope.stopped
-        is_secured = stopped.is_secured if stopped else await own_name(client.connection) is not None
+        is_secured = stopped.is_secured if stopped else await requires_credentials(client.connection)
         requests = {
             **copied.snapshot.requests,
             HAS_WITHDRAWALS: stored.has_withdrawals,

@@ -69,7 +69,7 @@ async def check_source_role(source: Connection) -> None:
 
 async def is_exposed(source: Connection, target: Connection) -> bool:
     """Whether the standby `target` gives everybody the data for which its source requires credentials."""
-    return await standby.own_name(source) is not None and await standby.own_name(target) is None
+    return await standby.requires_credentials(source) and not await standby.requires_credentials(target)
 
 
 @contextmanager

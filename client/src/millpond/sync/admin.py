@@ -149,8 +149,8 @@ class Admin:
         unset: The names of the settings to reset to their defaults.
         min_insync: The minimum number of in-sync replicas that a partition needs to accept writes. None
             leaves it unchanged.
-        reorder_keys: Add partitions even if the topic has keyed records. Many keys then map to a
-            different partition, so a key's new records may be read before its old ones.
+        reorder_keys: Add partitions or change `key_hash` even if the topic has keyed records. Many keys
+            then map to a different partition, so a key's new records may be read before its old ones.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Returns:
@@ -158,10 +158,9 @@ class Admin:
 
     Raises:
         UnknownTopic: The topic does not exist.
-        InvalidConfig: A setting is invalid.
-        InvalidRequest: `partitions` is lower than the current number, or it is higher and the topic is
-            compacted, has keyed records without `reorder_keys`, or has an ordered queue with unsettled
-            messages.
+        InvalidConfig: A setting is invalid, or is a retention that compaction would ignore.
+        InvalidRequest: `partitions` is lower than the current number, or higher for a compacted topic. Or
+            keys would move without `reorder_keys`, or while an ordered queue has unsettled messages.
         TypeError: `unset` is a string instead of a list of names.
     """
     give_up_damaged = _as_blocking(asyncio_admin.Admin.give_up_damaged)

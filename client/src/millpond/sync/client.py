@@ -525,8 +525,7 @@ class Client(Closing):
             value_serializer: Converts values to bytes: a type such as `dict` or a dataclass, a function, or a
                 `Serde`. Without it, values must be bytes.
             key_deserializer: Converts keys from bytes: a type such as `str` or a dataclass, a function, or a
-                `Serde`. Without it, a `Table` holds its keys as bytes, and looking up a `str` finds nothing.
-                So set it whenever you set `key_serializer`.
+                `Serde`. By default, `key_serializer` does that, unless it is a function.
             value_deserializer: Converts values from bytes: a type such as `dict` or a dataclass, a function,
                 or a `Serde`. Without it, values are bytes.
             on_change: Called with the key and value of every change after the table has opened, in the order

@@ -248,7 +248,7 @@ class LazyTable(Closing, Generic[K, V]):
             change: A function that receives the current value, or None if the key does not exist. It returns
                 the new value, or None to delete the key. It is called again after each conflict with another
                 writer.
-            ttl: Seconds until the key expires. None means never, even if the key had a `ttl` before.
+            ttl: Seconds until the key expires. None keeps the key's current expiry.
             timeout: Seconds to wait. None means the client's timeout.
 
         Returns:

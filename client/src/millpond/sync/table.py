@@ -74,6 +74,7 @@ class Table(Closing, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         """Set a key's value and wait until the write is durable.
 
         When the call returns, this table contains the value, unless a later change has replaced it.
+        Inside a transaction, it is `transaction.set`, and takes effect with the commit.
 
         Args:
             key: The key to write.
@@ -93,6 +94,7 @@ class Table(Closing, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         """Delete a key and wait until the deletion is durable.
 
         When the call returns, the key is gone from this table, unless a later change has set it again.
+        Inside a transaction, it is `transaction.delete`, and takes effect with the commit.
 
         Args:
             key: The key to delete. It does not have to exist.

@@ -11,7 +11,7 @@ class IdentifyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class IdentifyResponse(_message.Message):
-    __slots__ = ("name", "kind", "roles", "tenant", "secured", "rights", "expires_in_ms", "groups")
+    __slots__ = ("name", "kind", "roles", "tenant", "secured", "rights", "expires_in_ms", "groups", "requires_certificate")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +20,7 @@ class IdentifyResponse(_message.Message):
     RIGHTS_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_IN_MS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
+    REQUIRES_CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: str
     roles: _containers.RepeatedScalarFieldContainer[str]
@@ -28,7 +29,8 @@ class IdentifyResponse(_message.Message):
     rights: _containers.RepeatedCompositeFieldContainer[OwnRight]
     expires_in_ms: int
     groups: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ..., secured: bool = ..., rights: _Optional[_Iterable[_Union[OwnRight, _Mapping]]] = ..., expires_in_ms: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ...) -> None: ...
+    requires_certificate: bool
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ..., secured: bool = ..., rights: _Optional[_Iterable[_Union[OwnRight, _Mapping]]] = ..., expires_in_ms: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ..., requires_certificate: bool = ...) -> None: ...
 
 class OwnRight(_message.Message):
     __slots__ = ("operation", "resource")

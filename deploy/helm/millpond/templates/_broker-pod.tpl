@@ -122,8 +122,6 @@ spec:
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: MILLPOND_BROKER__ID
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
-- name: MILLPOND_DEFAULT_LISTEN
-  value: 0.0.0.0:7070
 - name: MILLPOND_BROKER__ADVERTISE
   value: $(POD_NAME).{{ include "millpond.domain" . }}:7070
 - name: MILLPOND_CLUSTER__PEER_ADVERTISE
@@ -150,6 +148,9 @@ spec:
   value: /run/millpond/tls/tls.key
 - name: MILLPOND_TLS__PEER_CA
   value: /run/millpond/tls/ca.crt
+{{- end }}
+{{- if not (kindIs "bool" .Values.security.required) }}
+{{- fail "security.required is not set: set it to true to require tokens, or to false to let every pod read and delete everything" }}
 {{- end }}
 {{- if .Values.security.required }}
 - name: MILLPOND_SECURITY__REQUIRED

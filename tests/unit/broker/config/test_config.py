@@ -175,8 +175,20 @@ def test_an_unsecured_broker_that_others_must_reach_requires_listen(settings: di
     assert load(None, {}, REQUIRED | settings | {"security.required": "true"}).broker.listen == "0.0.0.0:7070"
 
 
+def test_a_file_names_the_data_directory_unless_that_leaves_the_images_data_behind(tmp_path: Path) -> None:
+    image = {"MILLPOND_DEFAULT_BROKER__DATA_DIR": str(tmp_path)}
+    file = tmp_path / "broker.toml"
+    file.write_text(f'[broker]\nid = 1\ndata_dir = "{tmp_path / "volume"}"')
+    assert load(None, image, {"broker.id": "1"}).broker.data_dir == tmp_path
+    assert load(file, image, {}).broker.data_dir == tmp_path / "volume"
+    (tmp_path / "identity").touch()
+    with pytest.raises(InvalidConfig) as caught:
+        load(file, image, {})
+    assert caught.value.key == "broker.data_dir"
+
+
 def test_the_default_of_the_image_yields_to_a_listen_setting(tmp_path: Path) -> None:
-    image = {"MILLPOND_DEFAULT_LISTEN": "0.0.0.0:7070"}
+    image = {"MILLPOND_DEFAULT_BROKER__LISTEN": "0.0.0.0:7070"}
     file = tmp_path / "broker.toml"
     file.write_text('[broker]\nlisten = "127.0.0.1:8070"')
     assert load(None, image, REQUIRED | {"cluster.secret_file": "s"}).broker.listen == "0.0.0.0:7070"

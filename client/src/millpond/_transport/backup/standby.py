@@ -143,10 +143,22 @@ async def own_name(connection: Connection) -> str | None:
 
 async def own_subjects(connection: Connection) -> list[str]:
     """Return the caller's principal and then its groups, or nothing if the cluster checks no rights."""
-    found = await connection.call_any(
-        ACCESS, "Identify", access_pb2.IdentifyRequest(), connection.deadline(None)
-    )
+    found = await _identify(connection)
     return [found.name, *found.groups] if found.secured else []
+
+
+async def requires_credentials(connection: Connection) -> bool:
+    """Whether a cluster admits only callers with a token, a password or a certificate."""
+    found = await _identify(connection)
+    return found.secured or found.requires_certificate
+
+
+async def _identify(connection: Connection) -> access_pb2.IdentifyResponse:
+    request = access_pb2.IdentifyRequest()
+    found: access_pb2.IdentifyResponse = await connection.call_any(
+        ACCESS, "Identify", request, connection.deadline(None)
+    )
+    return found
 
 
 async def administers(connection: Connection, principal: str) -> bool:

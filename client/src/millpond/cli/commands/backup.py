@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from millpond.client import Client
 
 EVERY_SECONDS_MAX: Final = 366 * 24 * 3600
+FAILURES_MAX: Final = 3
+"""After this many failed backups in a row, `--every` exits, so that its supervisor notices."""
 
 
 @click.command("backup", cls=Command)
@@ -141,21 +143,28 @@ async def _repeat(
     save: Callable[[], Awaitable[Saved]], report: Callable[[Saved], None], every_s: float
 ) -> NoReturn:
     """Begin a backup every `every_s`, or at once after one that took longer. Raises the errors of the first,
-    since they mostly come from a wrong command.
+    since they mostly come from a wrong command, and those of the last of `FAILURES_MAX` in a row.
     """
     import asyncio  # noqa: PLC0415 - help needs none of it
 
     clock = asyncio.get_running_loop().time
     began = clock()
     report(await save())
+    failures = 0
     while True:
         await asyncio.sleep(began + every_s - clock())
         began = clock()
         try:
             saved = await save()
         except* (MillpondError, OSError) as errors:
+            failures += 1
+            if failures == FAILURES_MAX:
+                raise click.ClickException(
+                    f"{failures} backups in a row have failed: {_reason(errors)}"
+                ) from None
             say(f"millpond: this backup has failed, and the next will try again: {_reason(errors)}")
         else:
+            failures = 0
             report(saved)
 
 
