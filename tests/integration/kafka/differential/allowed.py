@@ -53,10 +53,6 @@ ALLOWED = (
         r"|damaged gzip|a producer without|no key).*log_start_offset: \d+ != -1",
         "A batch is refused as a whole, often before its leader sees it, and only with the reason.",
     ),
-    Allowed(
-        r"^Produce .*\(no key for a compacted topic\) .*record_errors\[\+\]: absent != present",
-        "A single invalid record is named twice, or librdkafka would call all records of its batch invalid.",
-    ),
     # --- transactions ---
     Allowed(
         r"^Produce .*\(a partition that was not added\) .*transaction_abortable != invalid_txn_state",

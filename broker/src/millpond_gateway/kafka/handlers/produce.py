@@ -262,18 +262,6 @@ def _datetime_of(milliseconds: int | None) -> datetime | None:
     return None if milliseconds is None else EPOCH + timedelta(milliseconds=milliseconds)
 
 
-def _indexes_to_name(outcome: _Outcome) -> Sequence[int]:
-    """Return the indexes for `record_errors`. A single invalid record is named twice.
-
-    The reason is that librdkafka gives the partition's error to all records of the batch if that list has one
-    entry. With more entries, every client reports INVALID_RECORD for the named records. That would hide any
-    other code, so the record is named twice only if INVALID_RECORD is its code anyway.
-    """
-    if len(outcome.invalid) == 1 and outcome.code is ErrorCode.invalid_record:
-        return [*outcome.invalid, *outcome.invalid]
-    return outcome.invalid
-
-
 def _produce_response(call: KafkaCall, topics: list[list[_Outcome]]) -> Any:
     types = call.types
     return types.ProduceResponse(
@@ -293,7 +281,7 @@ def _produce_response(call: KafkaCall, topics: list[list[_Outcome]]) -> Any:
                                 batch_index=index,
                                 batch_index_error_message=str(outcome.text)[:REASON_CHARACTERS_MAX],
                             )
-                            for index in _indexes_to_name(outcome)
+                            for index in outcome.invalid
                         ),
                         error_message=outcome.text,
                     )
