@@ -31,7 +31,9 @@ def write(client: RawClient, topic: str, records: bytes, **fields: Any) -> Any:
     return answer.responses[0].partition_responses[0]
 
 
-def begin_to_read(client: RawClient, topic: str, offset: int, *, wait_ms: int = 0) -> None:
+def begin_to_read(
+    client: RawClient, topic: str, offset: int, *, wait_ms: int = 0, min_bytes: int = 1
+) -> None:
     """Ask for partition 0 from an offset on."""
     wanted = part(FETCH, 4, "FetchPartition", partition=0, fetch_offset=offset, partition_max_bytes=1 << 20)
     client.send(
@@ -40,7 +42,7 @@ def begin_to_read(client: RawClient, topic: str, offset: int, *, wait_ms: int = 
         "FetchRequest",
         replica_id=-1,
         max_wait=timedelta(milliseconds=wait_ms),
-        min_bytes=1,
+        min_bytes=min_bytes,
         max_bytes=1 << 20,
         isolation_level=1,
         topics=(part(FETCH, 4, "FetchTopic", topic=topic, partitions=(wanted,)),),

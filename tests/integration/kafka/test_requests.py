@@ -6,6 +6,7 @@ import random
 import socket
 import struct
 from collections.abc import Iterator
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
@@ -18,6 +19,7 @@ from millpond.testing import LocalCluster
 from millpond_gateway.kafka.connection import UNANSWERED_MAX
 from millpond_gateway.kafka.framing import REQUEST_BYTES_MAX
 from millpond_gateway.kafka.handlers.produce import NAMED_RECORDS_MAX
+from millpond_gateway.shared.budget import BUDGET_BYTES, TURN_BYTES
 from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.raw_records import (
     EPOCHS,
@@ -382,7 +384,9 @@ def test_a_fetch_tells_the_ends_of_a_new_partition_although_another_has_records(
     ("key", "at_ms", "code"),
     [(None, NOW_MS, ErrorCode.invalid_record), (b"k", 9 * NOW_MS, ErrorCode.invalid_timestamp)],
 )
-@pytest.mark.parametrize("bad", [[2, 5], list(range(NAMED_RECORDS_MAX + 1))], ids=["some", "too many"])
+@pytest.mark.parametrize(
+    "bad", [[0], [2, 5], list(range(NAMED_RECORDS_MAX + 1))], ids=["one", "some", "too many"]
+)
 def test_the_records_for_which_a_batch_is_refused_are_named(
     raw, kafka_cluster, name, *, key, at_ms, code, bad
 ):
@@ -415,3 +419,16 @@ def test_stored_lz4_is_fetched_in_kafkas_frames_without_checksums(raw, kafka_clu
     data = read(raw, topic, 0, wait_ms=LONG_MS).records
     assert data[61:68].hex() == "04224d18604082"
     assert [record.value for record in DefaultRecordBatch(data)] == [value]
+
+
+def test_consumers_that_wait_for_more_bytes_keep_no_other_from_its_records(raw, gateways, topic):
+    write(raw, topic, batch(b"first"))
+    with ExitStack() as stack:
+        waiting = [stack.enter_context(RawClient(gateways[0])) for _ in range(BUDGET_BYTES // TURN_BYTES)]
+        for each in waiting:
+            begin_to_read(each, topic, 0, wait_ms=30_000, min_bytes=10_000)
+        for _ in range(3):
+            with RawClient(gateways[0]) as other:
+                assert b"first" in read(other, topic, 0, wait_ms=30_000).records
+        write(raw, topic, batch(bytes(10_000) + b"second"))
+        assert all(b"second" in finish_reading(each).records for each in waiting), "they were still waiting"

@@ -15,6 +15,7 @@ consumer's position.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -51,6 +52,7 @@ from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.records import is_large
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES
 
 WAIT_SECONDS_MAX: Final = 30.0
 """The longest time that a client can ask to wait for."""
@@ -201,22 +203,31 @@ async def _read(
 
     def read_from(reader: BatchReader, left_s: float) -> Awaitable[dict[TopicPartition, Read]]:
         bytes_max = min(request.max_bytes, ANSWER_BYTES_MAX)
-        return reader.read(
-            wanted, bytes_min=request.min_bytes, bytes_max=bytes_max, wait_s=left_s, epochs=epochs
-        )
+        bytes_min = 1 if ahead.is_behind else request.min_bytes
+        return reader.read(wanted, bytes_min=bytes_min, bytes_max=bytes_max, wait_s=left_s, epochs=epochs)
 
     nothing = dict.fromkeys(wanted, Read([], -1, -1))
     if ahead.is_behind is None:  # even the smallest buffer would get a whole batch, so ask first
         await _add_unknown_ends(client, nothing)
         ahead.is_behind = has_more(nothing)
-    found = await ahead.read(
-        client, read_from, wait_s=wait_s, is_uncommitted=is_uncommitted, rack=_rack_to_read_from(call)
-    )
-    if found is None:
-        return nothing
-    size = sum(len(batch.data) for read in found.values() for batch in read.batches)
-    ahead.record_response(size, has_more=has_more(found))
-    return found
+    now = asyncio.get_running_loop().time
+    until = now() + wait_s
+    rack = _rack_to_read_from(call)
+    while True:
+        was_behind = ahead.is_behind
+        found = await ahead.read(
+            client, read_from, wait_s=until - now(), is_uncommitted=is_uncommitted, rack=rack
+        )
+        if found is None:
+            return nothing
+        size = sum(len(batch.data) for read in found.values() for batch in read.batches)
+        ahead.record_response(size, has_more=has_more(found))
+        has_caught_up = was_behind and not ahead.is_behind
+        # The small buffer could not hold a larger response while the client waits for the rest.
+        is_short = size < min(request.min_bytes, ALLOWANCE_BYTES)
+        has_failed = any(read.error is not None for read in found.values())
+        if has_failed or now() >= until or not (has_caught_up and is_short):
+            return found
 
 
 def _rack_of_client(call: KafkaCall) -> str:

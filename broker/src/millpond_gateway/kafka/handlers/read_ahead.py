@@ -3,6 +3,8 @@
 A client that keeps up has a small buffer, which needs no loan. A client that is behind gets a large one, but
 only during its turn. Credit that a broker has got cannot be taken back, so a buffer changes its size by
 closing its reader.
+
+A turn is for records that exist. A client waits for new ones, or for its `min_bytes`, with the small buffer.
 """
 
 from __future__ import annotations
@@ -16,14 +18,12 @@ from millpond import TopicPartition
 from millpond.errors import ClientClosed
 from millpond.gateways import BatchReader, Read, batch_reader
 from millpond_gateway.kafka.calls import Caller
-from millpond_gateway.shared.budget import ALLOWANCE_BYTES, PATIENCE_SECONDS, Turn
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, PATIENCE_SECONDS, TURN_SECONDS, Turn
 
 BUFFER_BYTES: Final = 4 << 20
 """How much is read ahead during a turn."""
 CROWDED_BUFFER_BYTES: Final = 1 << 20
 """Replaces BUFFER_BYTES while others wait, since whatever is left at the end of the turn is read again."""
-LINE_SECONDS: Final = 5.0
-"""How long a request waits for a turn. It then gets no records, but its client keeps its place in line."""
 UNUSED_SECONDS: Final = 10.0
 """How long a client keeps a turn that it does not need, if nobody else wants it."""
 
@@ -58,10 +58,14 @@ class ReadAhead:
         is_uncommitted: bool,
         rack: str,
     ) -> Found | None:
-        """Call `read` with a reader and the seconds left to wait. Returns None if the turn has not come."""
+        """Call `read` with a reader and the seconds left to wait. Returns None if the turn has not come
+        within `wait_s`. The client then keeps its place in line.
+        """
         until = self._now() + wait_s
-        if self.is_behind and not await self._wait_for_turn():
-            return None
+        if self.is_behind:
+            if not await self._wait_for_turn(max(wait_s, PATIENCE_SECONDS)):
+                return None
+            until = min(until, self._now() + TURN_SECONDS)  # the client's quota may hold its records back
         while True:
             if (reader := self._readers.get(is_uncommitted)) is None:
                 large = CROWDED_BUFFER_BYTES if self._turn.is_wanted else BUFFER_BYTES
@@ -83,17 +87,18 @@ class ReadAhead:
     def record_response(self, size: int, *, has_more: bool) -> None:
         """Note how many bytes of records the client gets, and whether it then still lacks some."""
         self.is_behind = has_more and (bool(self.is_behind) or size >= ALLOWANCE_BYTES // 2)
-        if self._turn.is_over:
+        is_unneeded = self._turn.is_held and not self.is_behind
+        if self._turn.is_over or (is_unneeded and self._turn.is_wanted):
             self._end_turn()
         elif self.is_behind and not self._turn.is_held:
             self._close_readers()
 
-    async def _wait_for_turn(self) -> bool:
+    async def _wait_for_turn(self, wait_s: float) -> bool:
         if not self._turn.is_held:
             if self._turn_task is None:
                 self._turn_task = self._background.start(self._have_turn(), "kafka-turn")
             try:
-                async with asyncio.timeout(LINE_SECONDS):
+                async with asyncio.timeout(wait_s):
                     await self._has_turn.wait()
             except TimeoutError:
                 return False
