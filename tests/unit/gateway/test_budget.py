@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from millpond.errors import ClientClosed
 from millpond_gateway.kafka.handlers import read_ahead
 from millpond_gateway.kafka.handlers.read_ahead import ReadAhead
-from millpond_gateway.shared.budget import ALLOWANCE_BYTES, TURN_BYTES, Budget, Loan, Turn
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, TURN_BYTES, Budget, Loan, Share, Turn
 from millpond_gateway.shared.tasks import Background
 
 MIB = 1 << 20
@@ -52,6 +52,40 @@ async def test_a_writer_does_not_wait_behind_readers_and_cancelled_readers_hold_
     await asyncio.wait(taking)
     writer.resize(0)
     assert (budget.size_bytes, budget.is_crowded, budget.turns.locked()) == (0, False, False)
+
+
+def loans_of(budget: Budget, share: Share, count: int) -> list[Loan]:
+    loans = [Loan(budget) for _ in range(count)]
+    for loan in loans:
+        loan.charge_to(share)
+    return loans
+
+
+def test_a_credential_that_has_used_its_share_keeps_nobody_else_waiting():
+    budget, share = Budget(16 * MIB), Share(4 * MIB)
+    uploads = loans_of(budget, share, 4)
+    (other,) = loans_of(budget, Share(4 * MIB), 1)
+    for loan in (*uploads, other):
+        loan.resize(0, wanted=6 * MIB)
+    assert [each.size // MIB for each in (*uploads, other)] == [6, 0, 0, 0, 6]
+    assert (budget.is_crowded, uploads[0].is_crowded, other.is_crowded) == (False, True, False)
+    for loan in (*uploads, other):
+        assert loan.size == 6 * MIB
+        loan.resize(0)
+    assert (budget.size_bytes, budget.parked_bytes, share.size_bytes) == (0, 0, 0)
+
+
+def test_loans_that_wait_for_their_shares_and_for_the_budget_all_get_their_turn():
+    budget = Budget(8 * MIB)
+    waiting = [loan for _ in range(2) for loan in loans_of(budget, Share(4 * MIB), 2)]
+    for wanted in (0, 7 * MIB):
+        for loan in waiting:
+            loan.resize(2 * MIB, wanted=wanted)
+    while waiting:
+        (served,) = (loan for loan in waiting if loan.size == 7 * MIB)
+        waiting.remove(served)
+        served.resize(0)
+    assert (budget.size_bytes, budget.parked_bytes) == (0, 0)
 
 
 class Reader:

@@ -89,7 +89,9 @@ async def connected(server: SimpleNamespace) -> Client:
 
 @pytest.fixture
 async def server():
-    clusters = SimpleNamespace(use=lambda _: nullcontext(SimpleNamespace()), refuses_anonymous=False)
+    clusters = SimpleNamespace(
+        use=lambda _: nullcontext(SimpleNamespace(share=None)), refuses_anonymous=False
+    )
     async with Background() as background:
         clusters.background = background
         budget = Budget(COPIES * LARGE_BYTES * 3 // 2)

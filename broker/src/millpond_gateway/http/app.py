@@ -229,7 +229,10 @@ def _make_endpoint(
             callers.check(request)
             path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
             # The credential's connection and the body's memory stay reserved until the handler has returned.
-            with await gateways.of_caller(callers, request) as gateway, Body(budget) as source:
+            with (
+                await gateways.of_caller(callers, request) as gateway,
+                Body(budget, gateway.cluster.share) as source,
+            ):
                 query, body = await parse_request(operation, request, source)
                 call = HttpCall(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:

@@ -20,7 +20,7 @@ from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.json_limits import count_items
 from millpond_gateway.http.server import WHOLE
-from millpond_gateway.shared.budget import ALLOWANCE_BYTES, Budget, Loan
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, Budget, Loan, Share
 
 BODY_BYTES_MAX: Final = 16 << 20
 """The limit for a body as it arrives, and again after decompression."""
@@ -43,8 +43,9 @@ GZIP_STEP_BYTES: Final = 4096
 class Body(AbstractContextManager["Body"]):
     """The body of a request. Enter it for as long as the body, or what is parsed from it, is needed."""
 
-    def __init__(self, budget: Budget) -> None:
+    def __init__(self, budget: Budget, share: Share | None = None) -> None:
         self._loan = Loan(budget)
+        self._loan.charge_to(share)
         self._waited_s = 0.0
         """How long the request has waited for memory."""
         self.data = b""

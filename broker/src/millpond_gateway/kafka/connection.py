@@ -168,6 +168,7 @@ class Connection:
         """Pause or resume reading, so that requests arrive no faster than they are handled."""
         is_busy = self._is_stalled or len(self._frames) > UNANSWERED_MAX or self._bytes > UNANSWERED_BYTES_MAX
         unsent = self._link.unsent_bytes if self._is_stalled else 0
+        self._link.charge_to(self._caller.cluster.share)
         self._link.regulate(self._bytes + self._arrived, self._missing, unsent, is_busy=is_busy)
 
     async def _process_requests(self) -> None:

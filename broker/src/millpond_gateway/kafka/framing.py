@@ -186,5 +186,5 @@ async def check_links(gateway: Gateway, links: Collection[KafkaLink]) -> None:
         await asyncio.sleep(POLL_SECONDS)
         now = asyncio.get_running_loop().time()
         is_crowded = gateway.budget.is_crowded  # read before closing a link makes room
-        for link in list(links):
-            link.enforce_timeouts(now, is_crowded=is_crowded)
+        for link, blocks_share in [(link, link.keeps_others_waiting) for link in links]:
+            link.enforce_timeouts(now, is_crowded=is_crowded or blocks_share)

@@ -7,7 +7,8 @@ ends only after it has handled its backlog. After a malformed or rejected packet
 messages that are being stored: the client would otherwise resend them with that packet on every connection.
 
 While a gateway delivers late, each message for the log waits in the backlog for the client's previous one.
-That slows the clients that send most, and hardly delays the others.
+That slows the clients that send most, and hardly delays the others. Their pings skip the backlog, or they
+would take the gateway for dead.
 
 `framing` creates the connection and passes it the client's bytes. `session_pool`, `routing.shares` and the
 queues pass it the messages for the client.
@@ -71,8 +72,8 @@ if TYPE_CHECKING:
 
 CONNECT_SECONDS: Final = 10.0
 """How long a client may take to send its CONNECT. The cluster then has as long again to accept the client."""
-BACKLOG_MAX: Final = 100
-"""Reading pauses while more than this many packets wait."""
+BACKLOG_MAX: Final = RECEIVE_MAX + 100
+"""Reading pauses while more than this many packets wait. A ping behind a full send window is still read."""
 LEAVE_SECONDS: Final = 5.0
 """How long an ending connection may take to handle its last packets. Then its session is closed and its will
 is published regardless.
@@ -228,8 +229,10 @@ class Connection:
         try:
             for index, packet in enumerate(self._reader.feed(data)):
                 self._between_packets_at = self.heard_at
-                if self._backlog is not None:
+                if self._backlog is not None and not self._skips_backlog(packet):
                     self._backlog.append(packet)
+                elif self._backlog is not None:
+                    self._try_handle_now(packet)
                 elif index >= YIELD_PACKETS or not self._try_handle_now(packet):
                     self._start_backlog(packet)
                 if self.is_ended:
@@ -243,6 +246,10 @@ class Connection:
                 self._end_as_malformed(error)
         self._pause_or_resume_reading()
 
+    def _skips_backlog(self, packet: Packet) -> bool:
+        pool = self._pool
+        return type(packet) is Pingreq and pool is not None and (pool.is_behind or pool.pace_s > 0)
+
     def _pause_or_resume_reading(self) -> None:
         """Pause or resume reading, so that packets arrive no faster than they are handled."""
         backlog = self._backlog or ()
@@ -255,6 +262,8 @@ class Connection:
         )
         arrived, missing = (0, 0) if self.is_ended or self._is_input_over else self._reader.partial
         handled = self._storing_bytes + backlog_bytes + MESSAGE_BYTES * (len(self._storing) + len(backlog))
+        if self._pool is not None:
+            self._link.charge_to(self.cluster.share)
         self._link.regulate(handled + arrived, missing, is_busy=is_busy)
 
     def _start_backlog(self, packet: Packet | Malformed) -> None:

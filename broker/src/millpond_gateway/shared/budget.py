@@ -3,6 +3,9 @@
 A client borrows before the gateway reads for it: with a `Loan` for what it sends, and with a `Turn` for what
 is read ahead from the brokers. A loan within `ALLOWANCE_BYTES` never waits, so small clients always pass.
 
+A request keeps its memory while brokers throttle its sender. So each credential has a `Share`, and a loan
+waits for that before it joins the line of all clients.
+
 Whoever holds more must give it back soon while others wait. Each protocol enforces that: it drops what can be
 read again, and disconnects a client that neither sends the rest of its request nor takes its response.
 """
@@ -11,12 +14,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from millpond.gateways import Borrower, MemoryBudget
 
 BUDGET_BYTES: Final = 256 << 20
 """The limit for all loans. With it, a gateway stays within the memory limits of the Helm chart."""
+SHARE_BYTES: Final = BUDGET_BYTES // 4
+"""A credential that holds this much gets no more. With its largest request on top, memory is still left."""
 ALLOWANCE_BYTES: Final = 128 << 10
 TURN_BYTES: Final = 8 << 20
 """What one reader counts for while it reads ahead: its buffer, and a large batch with its records."""
@@ -36,6 +42,8 @@ class Budget(MemoryBudget["Loan"]):
         self.turns: Final = asyncio.Semaphore(limit_bytes // 2 // TURN_BYTES)
         """Readers get at most half of the budget, so that a writer never waits behind all of them."""
         self.waiting_readers = 0
+        self.parked_bytes = 0
+        """The part of `size_bytes` that is held by loans which wait for their share."""
 
     @property
     def is_crowded(self) -> bool:
@@ -49,7 +57,18 @@ class Budget(MemoryBudget["Loan"]):
 
     def _fits(self, more_bytes: int, /) -> bool:
         # If all borrowers wait for more, none would ever give back. So the first may exceed the limit.
-        return self.size_bytes + more_bytes <= self.bytes_max or self.size_bytes == self._line_bytes
+        do_all_wait = self.size_bytes == self._line_bytes + self.parked_bytes
+        return self.size_bytes + more_bytes <= self.bytes_max or do_all_wait
+
+
+class Share(Budget):
+    """Counts the loans of one credential. It grants a loan of any size while some of it is left."""
+
+    def __init__(self, limit_bytes: int = SHARE_BYTES) -> None:
+        super().__init__(limit_bytes)
+
+    def _fits(self, _more_bytes: int, /) -> bool:
+        return super()._fits(1)
 
 
 def _counted(size: int) -> int:
@@ -64,6 +83,27 @@ class Loan(Borrower):
         self.on_granted = on_granted
         self.size = 0
         """What the owner may hold. Unlike `size_bytes`, it is not 0 within the allowance."""
+        self._of_share: Loan | None = None
+        """The same memory, as a loan from the owner's share."""
+        self._parked_bytes = 0
+
+    def charge_to(self, share: Share | None) -> None:
+        """Count the loan against this share from the next `resize` on."""
+        if self._of_share is not None and self._of_share.budget is not share:
+            self._of_share.resize(0)
+            self._of_share = None
+        if self._of_share is None and share is not None:
+            self._of_share = Loan(share)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether both the budget and the share have memory left that nobody waits for."""
+        return self.budget.has_room and (self._of_share is None or self._of_share.has_room)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether a loan waits for the budget or for the share."""
+        return self.budget.is_crowded or (self._of_share is not None and self._of_share.is_crowded)
 
     def resize(self, size: int, *, wanted: int = 0, is_urgent: bool = False) -> None:
         """Hold `size` bytes from now on, even beyond the limit, and wait in line to hold `wanted` bytes.
@@ -71,6 +111,18 @@ class Loan(Borrower):
         A loan that waits already keeps its place. One that `is_urgent` goes first: its owner has borrowed for
         the start of a request, and cannot give that back without the rest.
         """
+        is_parked = False
+        if (of_share := self._of_share) is not None:
+            of_share.on_granted = lambda: None
+            of_share.resize(max(size, min(of_share.size, wanted)), wanted=wanted, is_urgent=is_urgent)
+            if is_parked := of_share.size < wanted:
+                of_share.on_granted = partial(self._borrow, size, wanted, is_urgent=is_urgent)
+        self._borrow(size, 0 if is_parked else wanted, is_urgent=is_urgent, is_parked=is_parked)
+
+    def _borrow(self, size: int, wanted: int, *, is_urgent: bool, is_parked: bool = False) -> None:
+        parked_bytes = _counted(size) if is_parked else 0
+        self.budget.parked_bytes += parked_bytes - self._parked_bytes
+        self._parked_bytes = parked_bytes
         if wanted <= max(size, ALLOWANCE_BYTES):
             self.size = max(size, wanted)
             self.budget.leave(self, _counted(self.size))

@@ -15,7 +15,8 @@ from typing import Any, Final
 import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
 from millpond.gateways import NoToken, ScramExchange, SharedToken, scram, time_out_without_progress, view_of
-from millpond_gateway.shared.credential import ANONYMOUS, Credential, has_certificate
+from millpond_gateway.shared.budget import Share
+from millpond_gateway.shared.credential import ANONYMOUS, OWN, Credential, has_certificate
 from millpond_gateway.shared.pool import Admit, pool_full_error
 
 CONNECT_SECONDS: Final = 5.0
@@ -41,6 +42,8 @@ class Cluster:
         millpond.connect(bootstrap, token=credential.token, user=credential.user)  # only checks the arguments
         self.bootstrap: Final = bootstrap
         self._credential = credential
+        self.share: Final = None if credential in (ANONYMOUS, OWN) else Share()
+        """The credential's part of the gateway's memory. None if it stands for many unrelated clients."""
         self._checks_identity = credential.shared is not None or (has_certificate() and not credential.is_own)
         """Whether brokers may take the connection for somebody else. They ignore a JWT of an unknown issuer
         and the name of an unknown user, and then identify the connection by the gateway's certificate.

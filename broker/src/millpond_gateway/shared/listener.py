@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Generic, TypeVar, cast
 
-from millpond_gateway.shared.budget import ALLOWANCE_BYTES, Budget, Loan
+from millpond_gateway.shared.budget import ALLOWANCE_BYTES, Budget, Loan, Share
 from millpond_gateway.shared.certificate import load_tls_context, reloading_certificate
 from millpond_gateway.shared.platforms import QUICK_ACK, raise_descriptor_limit
 
@@ -73,7 +73,7 @@ class Link(asyncio.BufferedProtocol):
         self._transport = None
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        if self._loan.budget.has_room or self._is_closing:
+        if self._loan.has_room or self._is_closing:
             return self.read_buffer
         unused = max(self._loan.size, ALLOWANCE_BYTES) - self._held_bytes
         return self.read_buffer[: max(unused // COPIES, 1)]
@@ -142,6 +142,10 @@ class Link(asyncio.BufferedProtocol):
         if self._transport is not None:
             self._transport.abort()
 
+    def charge_to(self, share: Share | None) -> None:
+        """Count the client's memory against its credential's share."""
+        self._loan.charge_to(share)
+
     def regulate(self, received: int, missing: int, unsent: int = 0, *, is_busy: bool) -> None:
         """Account for the client's memory, and read on only if it may take more. The last call has zeros.
 
@@ -153,7 +157,7 @@ class Link(asyncio.BufferedProtocol):
         loan = self._loan
         held = self._held_bytes = COPIES * received + unsent
         whole = held + COPIES * missing
-        has_room = loan.budget.has_room
+        has_room = loan.has_room
         must_borrow = missing > 0 and not (is_busy or has_room)
         loan.resize(max(held, min(loan.size, whole)), wanted=whole if must_borrow else 0)
         self._set_reading(is_wanted=not is_busy and (has_room or held < max(loan.size, ALLOWANCE_BYTES)))
@@ -164,7 +168,7 @@ class Link(asyncio.BufferedProtocol):
     @property
     def keeps_others_waiting(self) -> bool:
         """Whether the link holds more than its allowance, while others wait for memory."""
-        return self._loan.size > ALLOWANCE_BYTES and self._loan.budget.is_crowded
+        return self._loan.size > ALLOWANCE_BYTES and self._loan.is_crowded
 
     def _set_reading(self, *, is_wanted: bool) -> None:
         """Pause or resume reading. A link that is closing always reads."""

@@ -29,7 +29,7 @@ UNKNOWN_SERVER_ERROR = struct.pack(">iihi", 10, 7, -1, 0)
 @pytest.mark.parametrize("has_ended", [True, False], ids=["ended", "valid"])
 async def test_a_failed_request_closes_the_connection_if_its_jwt_has_ended(has_ended, is_deferred):
     """Kafka clients treat UNKNOWN_SERVER_ERROR as fatal, but authenticate again after a disconnect."""
-    cluster = SimpleNamespace(is_refused=False)
+    cluster = SimpleNamespace(is_refused=False, share=None)
 
     async def fail():
         cluster.is_refused = has_ended  # `Cluster` sets this, and then closes its client under the request

@@ -23,6 +23,8 @@ from millpond_gateway.mqtt.packets import (
     Connect,
     Disconnect,
     Packet,
+    Pingreq,
+    Pingresp,
     Puback,
     Pubcomp,
     Publish,
@@ -63,6 +65,8 @@ class Link:
 
     abort = close
 
+    def charge_to(self, share: None) -> None: ...
+
     def regulate(self, received: int, missing: int, *, is_busy: bool) -> None:
         self.is_reading = not is_busy
         self.held = received, missing
@@ -77,6 +81,7 @@ def connected(link: Link, background: Background, version: Version, publish, opt
         publish=publish,
         is_behind=False,
         pace_s=0.0,
+        cluster=SimpleNamespace(share=None),
         answer_of=lambda answer: answer,
         on_client_left=lambda *_, **__: None,
         rejections=SimpleNamespace(report=lambda *_: None),
@@ -111,6 +116,19 @@ async def test_what_may_be_lost_is_not_acknowledged(error: MillpondError, qos: i
     assert await heard(V3, qos, error) == []
     (packet,) = await heard(V5, qos, error)
     assert isinstance(packet, Disconnect)
+
+
+async def test_a_ping_does_not_wait_behind_paced_messages():
+    async with Background() as background:
+        link = Link()
+        client = connected(link, background, V5, lambda *_: None, Options())
+        client._pool.is_behind, client._pool.pace_s = True, 3600.0
+        for number in range(1, connection.RECEIVE_MAX + 1):
+            client.received(encode(Publish("t", b"x", 1, packet_id=number), V5))
+        assert link.is_reading
+        client.received(encode(Pingreq(), V5))
+        client._close()
+    assert list(Reader(1000, V5).feed(link.written)) == [Pingresp()]
 
 
 async def test_what_is_refused_does_not_come_again():
@@ -194,7 +212,7 @@ async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnecte
     link, loop = Link(), asyncio.get_running_loop()
     client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
     client.session = MqttSession("c", Connect(client_id="c", version=V5))
-    client._pool = SimpleNamespace(on_client_left=lambda *_, **__: None)
+    client._pool = SimpleNamespace(on_client_left=lambda *_, **__: None, cluster=SimpleNamespace(share=None))
     before = loop.time()
     client.set_stalled(is_stalled=True)
     client.enforce_timeouts(before)

@@ -120,7 +120,7 @@ class SchemaRoutes:
                 raise Refused(404, "there is no such path")
             with (
                 await self._gateways.of_caller(self._callers, request) as gateway,
-                Body(self._budget) as source,
+                Body(self._budget, gateway.cluster.share) as source,
             ):
                 body = await _parse_body(request, source)
                 asked = _RegistryRequest((await gateway.cluster.client()).admin, request, body)
