@@ -14,7 +14,6 @@ from millpond.v1 import schedules_pb2
 from millpond.wire.companions import REPLIES
 from millpond.wire.replies import OWN_PARTITIONS, SETTINGS, replies_of
 from millpond.wire.schedules import partition_of
-from millpond_broker.core.queues import outcomes
 from tests.integration.security.calls import answer
 from tests.integration.security.secured import Secured
 from tests.support.cluster import values
@@ -145,41 +144,56 @@ READER = [("reader", "read", "topic", "orders"), ("reader", "read", "group", "jo
 
 
 @pytest.fixture
-async def reader(cluster: Secured, monkeypatch: pytest.MonkeyPatch) -> millpond.Client:
+async def reader(cluster: Secured) -> millpond.Client:
     """A principal that may only work on `orders`, whose one message has no retries."""
-    monkeypatch.setattr(outcomes, "WITHOUT_RIGHT_SECONDS", 0.0)
     await cluster.prepare("orders", "g", READER)
     await cluster.admin.admin.alter_queue("orders", "jobs", retries=[])
     return await cluster.client("reader")
 
 
-@pytest.mark.parametrize("topic", ["orders", "orders.dlq"])
-async def test_a_worker_makes_dead_letters_only_once_it_may_write(
-    cluster: Secured, reader: millpond.Client, topic: str
-) -> None:
-    attempts = 0
-    async with asyncio.timeout(30), reader.worker("orders", group="jobs", stop="end") as worker:
+async def reject_all(client: millpond.Client) -> list[int]:
+    """Reject the messages of `orders`, and return the attempt of each delivery."""
+    attempts = []
+    async with asyncio.timeout(30), client.worker("orders", group="jobs", stop="end") as worker:
         async for message in worker:
-            attempts += 1
-            if attempts == 3:
-                assert await topics(cluster.admin) == {"orders"}
-                await cluster.allow(("reader", "write", "topic", topic))
-            if attempts == 1:
-                message.nack()
-            else:
-                message.reject("no")
-    assert attempts == 3
+            attempts.append(message.attempt)
+            message.reject("no")
+    return attempts
+
+
+async def dead_letters(cluster: Secured) -> list[bytes | None]:
     async with cluster.admin.consumer(pattern=r"orders\.dlq") as consumer:
-        assert [record.value for record in await consumer.poll(max_records=1, timeout=30)] == [b"value"]
+        return [record.value for record in await consumer.poll(max_records=1, timeout=30)]
 
 
-async def test_receipts_of_a_reader_make_no_dead_letters(cluster: Secured, reader: millpond.Client) -> None:
-    """The first receipt is rejected, and the second runs out."""
+async def test_a_reader_makes_dead_letters_but_cannot_send_to_their_topic(
+    cluster: Secured, reader: millpond.Client
+) -> None:
+    assert await reject_all(reader) == [1]
+    assert await dead_letters(cluster) == [b"value"]
+    async with reader.producer() as producer:
+        with pytest.raises(Forbidden):
+            await producer.send("orders.dlq", b"forged")
+
+
+async def test_receipts_of_a_reader_make_dead_letters(cluster: Secured, reader: millpond.Client) -> None:
     (message,) = await reader.receipts.receive("orders", group="jobs", wait=30)
     assert await reader.receipts.settle([Outcome(message.receipt, "reject")]) == [None]
-    assert await reader.receipts.receive("orders", group="jobs", wait=30, lease=0.01)
-    assert await reader.receipts.receive("orders", group="jobs", wait=30)
-    assert await topics(cluster.admin) == {"orders"}
+    assert await dead_letters(cluster) == [b"value"]
+
+
+@pytest.mark.parametrize("topic", ["orders", "orders.dlq"])
+async def test_a_worker_gets_no_message_until_it_may_write_to_an_unrelated_dead_letter_topic(
+    cluster: Secured, reader: millpond.Client, topic: str
+) -> None:
+    await cluster.admin.admin.create_topic("orders.dlq", partitions=1)
+    for refused in (reject_all(reader), reader.receipts.receive("orders", group="jobs")):
+        with pytest.raises(Forbidden) as error:
+            await refused
+        assert (error.value.operation, error.value.resource) == ("write", "topic:orders.dlq")
+    await cluster.allow(("reader", "write", "topic", topic))
+    assert await reject_all(reader) == [1]
+    assert await dead_letters(cluster) == [b"value"]
 
 
 async def test_blocked_keys_are_named_only_to_those_who_may_read_them(
@@ -197,6 +211,7 @@ async def test_blocked_keys_are_named_only_to_those_who_may_read_them(
 async def test_a_reader_ends_messages_of_a_queue_without_dead_letters(
     cluster: Secured, reader: millpond.Client
 ) -> None:
+    await cluster.admin.admin.create_topic("orders.dlq", partitions=1)
     await cluster.admin.admin.alter_queue("orders", "jobs", dead_letter=False)
     (message,) = await reader.receipts.receive("orders", group="jobs", wait=30)
     assert await reader.receipts.settle([Outcome(message.receipt, "reject")]) == [None]

@@ -192,8 +192,8 @@ class WorkSession:
     ) -> None:
         """`is_redriven`: whether dead letters of a topic were redriven for a group."""
         self.clock = clock
-        self.admit: Callable[[bytes], None] | None = None
-        """Raises Forbidden unless the caller may read the topic. None allows all topics."""
+        self.admit: Callable[[bytes, str], None] = lambda _topic_id, _group: None
+        """Raises Forbidden unless the caller may work on the topic for the group."""
         self.may_dead_letter: MayDeadLetter = lambda _topic_id, _is_needed: True
         self._dispatchers = dispatchers
         self._options: WorkerOptions | None = None
@@ -243,8 +243,7 @@ class WorkSession:
         if handle in self._works:
             raise InvalidRequest(reason=f"handle {handle} is in use")
         try:
-            if self.admit is not None:
-                self.admit(topic_id)
+            self.admit(topic_id, self.options.group)
             may_dead_letter = self.may_dead_letter(topic_id, False)
             dispatcher = self._dispatchers.of(self.options.group, topic_id, number)
             dispatcher.check_not_abandoned()

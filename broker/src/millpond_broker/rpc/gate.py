@@ -35,6 +35,7 @@ from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource
 from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.core.queues.settings import effective_settings_of, is_dead_letter_topic
 from millpond_broker.core.schedules.messages import Message as Scheduled
 from millpond_broker.core.schemas.subjects import topic_of
 from millpond_broker.observe.logs import event
@@ -137,22 +138,41 @@ class Gate:
             caller.check(on_group, Resource(Kind.GROUP, name), method)
 
     def may_dead_letter(self, topic_id: bytes, is_needed: bool) -> bool:
-        """Whether the caller may dead-letter messages of a topic, which needs the right to write to the topic
-        or to its dead-letter topic. A refusal is logged if the right `is_needed` now.
+        """Whether a worker may dead-letter messages of a topic. A refusal is logged if it `is_needed`."""
+        missing = self._missing_for_dead_letters(topic_id)
+        if missing is not None and is_needed:
+            with suppress(Forbidden):  # `check` is called only because it logs the refusal
+                self.caller.check(*missing, self._context.method)
+        return missing is None
+
+    def admit_worker(self, topic_id: bytes, group: str) -> None:
+        """Raise Forbidden unless the caller may read a topic, and produce the dead letters of its queue."""
+        self.admit_topic(topic_id, Operation.READ)
+        missing = self._missing_for_dead_letters(topic_id)
+        if (
+            missing is not None
+            and effective_settings_of(self._broker.metadata(), topic_id, group).dead_letter
+        ):
+            self.caller.check(*missing, self._context.method)
+
+    def _missing_for_dead_letters(self, topic_id: bytes) -> tuple[Operation, Resource] | None:
+        """Return the permission that a worker lacks to dead-letter messages of a topic, if any.
+
+        The dead-letter topic that brokers create is part of the queue, and needs none. An unrelated topic
+        with that name needs `write`, on itself or on the queue's main topic or dead-letter topic.
         """
-        caller = self.caller
         image = self._broker.metadata()
         topic = image.topics.get(topic_id)
-        if topic is None:
-            return False
-        owner = owner_of(image, topic)
-        if caller.decide(*permission_for_topic(image, Operation.WRITE, owner)).allowed:
-            return True
-        letters = permission_for_name(image, Operation.WRITE, owner.name + DEAD_LETTERS)
-        if is_needed:
-            with suppress(Forbidden):  # `check` is called only because it logs the refusal
-                caller.check(*letters, self._context.method)
-        return caller.decide(*letters).allowed
+        if topic is None or is_dead_letter_topic(image, topic_id):
+            return None
+        operation, letters = permission_for_name(image, Operation.WRITE, topic.name + DEAD_LETTERS)
+        if topic.name in letters.owners:
+            return None
+        owner = owner_of(image, topic).name
+        for name in (owner, owner + DEAD_LETTERS, topic.name + DEAD_LETTERS):
+            if self.caller.decide(*permission_for_name(image, Operation.WRITE, name)).allowed:
+                return None
+        return operation, letters
 
     def check_scheduled(self, message: Scheduled) -> None:
         """Raise Forbidden unless the caller may cancel or replace a scheduled message, or schedule it for its
@@ -270,6 +290,13 @@ def topics_admitted() -> Callable[[bytes], None] | None:
     """
     call_gate = gate()
     return None if call_gate is None else call_gate.admit_topic
+
+
+def admit_worker(topic_id: bytes, group: str) -> None:
+    """Raise Forbidden unless the caller may take messages of a topic for this queue."""
+    call_gate = gate()
+    if call_gate is not None:
+        call_gate.admit_worker(topic_id, group)
 
 
 def may_dead_letter(topic_id: bytes, is_needed: bool) -> bool:

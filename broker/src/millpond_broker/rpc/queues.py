@@ -47,13 +47,13 @@ from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import (
+    admit_worker,
     gate,
     has_read,
     may_dead_letter,
     read_wait_seconds,
     reading_paced,
     sees,
-    topics_admitted,
 )
 from millpond_broker.rpc.streams import Stream
 from millpond_broker.rpc.turnstile import Turnstile
@@ -140,7 +140,7 @@ class QueueService:
 
     async def _work(self, context: Context) -> None:
         async with self._broker.work_stream() as session:
-            session.admit = topics_admitted()
+            session.admit = admit_worker
             session.may_dead_letter = may_dead_letter
             session.hold.wait_seconds = reading_paced()
             client_id = current().client_id
@@ -264,6 +264,7 @@ class QueueService:
     # --- receipts -------------------------------------------------------------------------------------
 
     async def _receive(self, request: pb.ReceiveRequest) -> pb.ReceiveResponse:
+        admit_worker(request.topic_id, request.group)
         wait_seconds_max = WAIT_SECONDS_MAX if gate() is None else GATED_WAIT_SECONDS_MAX
         wanted = Wanted(
             min(request.messages_max, RECEIVED_MAX),

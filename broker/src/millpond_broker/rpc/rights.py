@@ -94,7 +94,7 @@ _END_TRANSACTION: Final = MethodRights(
 _OWN_ID_NOTE: Final = "only with the caller's own transactional id"
 _FILTERED_NOTE: Final = "shows what the caller may see"
 _SUBJECT_NOTE: Final = "the subject `orders-value` has the rights of `orders`"
-_DEAD_LETTER_NOTE: Final = "to make dead letters: write to the topic or to its dead letters"
+_DEAD_LETTER_NOTE: Final = "write to a dead-letter topic that was created manually"
 _OWNER_NOTE: Final = "to replace or cancel the message of another principal: administer the topic"
 _SEES_SUBJECT: Final = MethodRights((_topic(_DESCRIBE, "subject"),))
 _SEES_QUEUE: Final = MethodRights((_topic(_VIEW, "topic_id"), _group(_VIEW)))
@@ -189,7 +189,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "QueueService/Find": _served(_SEES_QUEUE),
         "QueueService/Cancel": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Change": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
-        "QueueService/Receive": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/Receive": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
         "QueueService/Settle": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
         "QueueService/Extend": MethodRights(_CONSUME_RIGHTS),
         "QueueService/AcknowledgeInTransaction": MethodRights(_CONSUME_RIGHTS),
