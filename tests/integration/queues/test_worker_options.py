@@ -232,3 +232,9 @@ async def test_a_worker_can_take_the_dead_letters_of_all_groups(client: Client, 
         )  # the topic for it was not there when this began
         assert (letter.value, letter.headers["millpond-dead-reason"]) == (b"bad", b"no address")
         await letter.ack()
+
+
+async def test_a_worker_that_stops_at_the_end_of_an_empty_topic_has_created_its_queue(client, topic):
+    async with client.worker(topic, group=f"{topic}-late", stop="end") as worker:
+        assert [message async for message in worker] == []
+    assert [queue.group for queue in await client.admin.list_queues(topic)] == [f"{topic}-late"]

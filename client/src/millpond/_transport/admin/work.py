@@ -327,11 +327,10 @@ async def retry_now(
 async def begin(
     connection: Connection, group: str, offsets: Mapping[TopicPartition, int], deadline: Deadline
 ) -> None:
-    """Store a group's start offsets in the partitions that it has never read."""
+    """Store a group's start offsets in the partitions that it has never read. This creates the queue."""
     requests = {
         key: pb.SettleRequest(**queue_request_fields(connection, group, key), begin=offset)
         for key, offset in offsets.items()
-        if offset
     }
     await ask_leaders(connection, "Settle", requests, deadline)
 

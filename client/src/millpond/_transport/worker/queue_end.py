@@ -122,7 +122,7 @@ class QueueEnd:
 async def queue_end(
     connection: Connection, group: str, topics: Sequence[str], prefetcher: Prefetcher
 ) -> QueueEnd:
-    """Ask the leaders where the topics and their priority topics end now, after open transactions."""
+    """Create the queues, and ask where the topics and their priorities end now, after open transactions."""
 
     def ask() -> Questions:
         known = connection.view.topics
@@ -133,6 +133,9 @@ async def queue_end(
         }
 
     deadline = connection.deadline(None)
+    # With nothing to do, the worker would stop before its subscription has created the queue (rule Q12).
+    # Beginning at offset 0 skips no message.
+    await work.begin(connection, group, {TopicPartition(topic, 0): 0 for topic in topics}, deadline)
     questions, ends = await find_whole_ends(connection, ask, deadline)
     answers = ends.to_resume_from()
     offsets = {
@@ -159,7 +162,7 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
         ends = {key: answer.high_watermark for key, answer in answers.items()}
         states = (await work.describe(connection, group, dict.fromkeys(ends, 0), deadline)).values()
         if not any(state.begun for state in states):
-            await work.begin(connection, group, ends, deadline)
+            await work.begin(connection, group, {key: end for key, end in ends.items() if end}, deadline)
 
 
 def _offset_questions(topics: Sequence[TopicView]) -> list[OffsetQuestion]:
