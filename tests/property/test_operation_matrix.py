@@ -130,12 +130,14 @@ async def list_topics(client):
     return await topics_where(client)
 
 
-@row("describe_topic list_offsets scan_records", NORMAL)
+@row("describe_topic list_offsets scan_records", STORED)
 async def inspect_topic(client):
-    key = TopicPartition("jobs", 0)
-    end = (await client.admin.list_offsets("jobs", at="end"))[key]
-    assert end == (await client.admin.describe_topic("jobs")).partitions[0].log_end == len(NORMAL)
-    return {it.value.decode() for it in (await client.admin.scan_records(cursor_of({key: (0, end)}))).items}
+    ends = await client.admin.list_offsets("jobs", at="end")
+    topic = await client.admin.describe_topic("jobs")
+    assert ends[TopicPartition("jobs", 0)] == topic.partitions[0].log_end == len(NORMAL)
+    assert topic.priority_partitions.keys() == PRIORITY
+    cursor = cursor_of({key: (0, end) for key, end in ends.items()})
+    return {it.value.decode() for it in await scanned(lambda rest: client.admin.scan_records(rest or cursor))}
 
 
 @row("alter_topic", MAIN | PRIORITY)
@@ -163,11 +165,11 @@ async def alter_min_insync(client):
     return await topics_where(client, lambda it: it.min_insync == 1)
 
 
-@row("reassign elect_leaders", MAIN, brokers=3)
+@row("reassign elect_leaders", MAIN | PRIORITY, brokers=3)
 async def reassign(client):
     await asyncio.sleep(2)  # until it is stored that the worker has left, a new leader waits for it (rule Q3)
     await client.admin.reassign("jobs", {0: [2, 3]}, wait=True)
-    assert {key.topic for key in await client.admin.elect_leaders("jobs")} <= MAIN
+    assert {key.topic for key in await client.admin.elect_leaders("jobs")} <= MAIN | PRIORITY
     assert await delivered(client) == READY | DELAYED
     return await topics_where(client, lambda it: len(it.partitions[0].replicas) == 2)
 
@@ -184,15 +186,15 @@ async def change_replicas_of_topic(client):
     return await topics_where(client, lambda it: len(it.partitions[0].replicas) == it.replicas == 2)
 
 
-@row("trim_topic", {"normal ready", "normal waiting"})
+@row("trim_topic", READY | WAITING)
 async def trim(client):
     return await removed_by(client, client.admin.trim_topic("jobs", before="end"))
 
 
-@row("trim_topic", {"normal dead"})
+@row("trim_topic", DEAD)
 async def trim_dead_letters(client):
     removed = await removed_by(client, client.admin.trim_topic("jobs.dlq", before="end"))
-    assert (await client.admin.describe_queue(*QUEUE)).dead == 1
+    assert (await client.admin.describe_queue(*QUEUE)).dead == 0
     return removed
 
 
@@ -381,7 +383,7 @@ async def queue_depth(client):
 @row("alter_queue", set())
 async def ordered_queue_blocks_growth(client):
     await client.admin.alter_queue(*QUEUE, order="key")
-    await client.admin.trim_topic("jobs", before="end")
+    await client.admin.trim_topic("jobs", before="end", partition=0)
     with pytest.raises(InvalidRequest, match="has not settled 2"):
         await client.admin.alter_topic("jobs", partitions=2, reorder_keys=True)
     return await topics_where(client, lambda it: len(it.partitions) == 2)

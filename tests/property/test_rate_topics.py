@@ -130,7 +130,9 @@ async def name_leftovers(client, queue):
     await enqueue(client, ["normal delayed"], delay=3600)
     (line,) = [it async for it in leftovers.after_purge(client, *queue, (), {}, is_whole=False)]
     assert f"scheduled list {RATED}" in line
-    assert f"trim {RATED}.high " in str([it async for it in leftovers.after_trim(client, queue[0], "end")])
+    left = str([it async for it in leftovers.after_trim(client, queue[0], "end")])
+    assert f"trim {RATED}.high.dlq " in left
+    assert (f"trim {RATED}.high " in left) == (queue[0] == MAIN), "a topic's own priorities are trimmed"
 
 
 @row("redrive retry_now replay")

@@ -47,11 +47,13 @@ def test_a_reader_gets_the_topics_that_it_names():
                 await message.ack()
         assert sorted(found) == letters
 
-        ends = await client.admin.list_offsets("jobs", at="end")
+        ends = await client.admin.list_offsets("jobs", at="end", partitions=[0])
         with pytest.raises(InvalidConfig):
             await topics_read(client, "jobs", stop=ends)
-        ends |= await client.admin.list_offsets("jobs.high", at="end")
+        ends = await client.admin.list_offsets("jobs", at="end")
         assert await topics_read(client, "jobs", stop=ends) == messages
+        starts = await client.admin.list_offsets("jobs")
+        assert set(await topics_read(client, "jobs", partitions=[0], start=starts, stop=ends)) == {"jobs"}
 
     play(story, brokers=1, voters=1)
 

@@ -35,7 +35,7 @@ def copy(
     if stored_id is None:
         start = client.admin.list_offsets(topic, at="beginning")
     elif stored_id == identity.version:
-        start = {key: table.transaction_version(f"millpond/{topic}/{key.partition}") or 0 for key in ends}
+        start = {key: table.transaction_version(f"millpond/{key.topic}/{key.partition}") or 0 for key in ends}
     else:
         raise SystemExit(f"topic {topic} was recreated, so the table's offsets do not apply; use a new table")
 
@@ -54,7 +54,9 @@ def copy(
         return False
 
     # The commit fails if another run has changed these offsets since `table` was loaded.
-    offsets = [Transaction(f"millpond/{topic}/{key.partition}", offset) for key, offset in reached.items()]
+    offsets = [
+        Transaction(f"millpond/{key.topic}/{key.partition}", offset) for key, offset in reached.items()
+    ]
     commit = CommitProperties(app_transactions=[identity, loaded, *offsets])
     write_deltalake(table, records, mode="append", commit_properties=commit)
     print(f"committed {len(records)} rows", flush=True)

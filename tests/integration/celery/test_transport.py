@@ -83,7 +83,7 @@ def test_priorities_have_the_order_of_rabbitmq_or_of_redis(url, admin, name, que
         for priority in (0, 5, 6):
             Producer(connection).publish(1, routing_key="jobs", declare=[Queue("jobs")], priority=priority)
     for topic in (f"{name}.queue-jobs", *(f"{name}.queue-jobs.{suffix}" for suffix in suffixes)):
-        assert list(admin.list_offsets(topic, at="end").values()) == [1]
+        assert admin.list_offsets(topic, at="end")[topic, 0] == 1
 
 
 def test_a_cluster_that_is_away_is_a_connection_error():

@@ -31,7 +31,7 @@ def follow_advice(cli: Cli, *words: str) -> list[str]:
     return [line.removeprefix("millpond: ").partition(";")[0] for line in lines]
 
 
-def test_trim_names_priorities_dead_letters_and_scheduled_messages(cli: Cli) -> None:
+def test_trim_covers_priorities_and_names_dead_letters_and_scheduled_messages(cli: Cli) -> None:
     topic = mixed_topic(cli, scheduled=101)
     trim = ("topic", "trim", topic, "--before")
     assert b".high" not in cli.run(*trim, "-1d").stderr, "no record there is that old"
@@ -42,7 +42,7 @@ def test_trim_names_priorities_dead_letters_and_scheduled_messages(cli: Cli) -> 
         == "deleted 1 unfinished message of queue 'mailers'"
     )
     assert follow_advice(cli, *trim, "end") == [
-        f"not trimmed: 2 records in {topic}.high",
+        "deleted 1 unfinished message of queue 'mailers'",
         f"not trimmed: 1 dead letter in {topic}.high.dlq",
         "not trimmed: 101 scheduled messages",
     ]

@@ -29,6 +29,22 @@ def groups(gateway, path):
     return sorted(found.values(), key=lambda each: -each["count"])
 
 
+def test_a_search_and_a_summary_include_the_priorities_of_a_topic(gateway):
+    topic = gateway.topic(1)
+    path = f"/v1/topics/{topic}/messages"
+    priorities = ("normal", "high", "low", "high")
+    gateway.ok("POST", path, [{"value": f"m{n}", "priority": it} for n, it in enumerate(priorities)])
+    for query in ("limit=1", "limit=1&start=oldest"):
+        found = [each["value"] for each in rows(gateway, f"{path}?{query}", "messages")]
+        assert sorted(found) == ["m0", "m1", "m2", "m3"]
+
+    def counts_all():
+        summaries = gateway.ok("GET", "/v1/summaries/topics")["topics"]
+        return [it["messages"] for it in summaries if it["name"] == topic] == [4]
+
+    block_until(counts_all, "the summary counts all priorities")
+
+
 @pytest.fixture(scope="module")
 def messages(gateway):
     """The path of a topic whose three partitions have the values 0 to 29, a millisecond apart."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from importlib import import_module
 
 import pytest
@@ -11,6 +12,9 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from confluent_kafka import Consumer, KafkaError, Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.admin import NewTopic as ConfluentTopic
+
+import millpond.sync
+from tests.support.waiting import block_until
 
 WAIT_SECONDS = 60
 RECORDS = 300
@@ -123,7 +127,19 @@ def test_kafka_python_goes_on_where_it_has_committed(gateways: tuple[str, str], 
     assert found == list(range(20))
 
 
-def test_librdkafka_tells_the_one_invalid_record_from_the_rest_of_its_batch(gateways, name: str):
+INVALID, INNOCENT = KafkaError.INVALID_RECORD, KafkaError._INVALID_DIFFERENT_RECORD
+
+
+@pytest.mark.parametrize(
+    ("keys", "wanted"),
+    [
+        ([None], [INVALID]),
+        ([b"a", None, b"c"], [INVALID] * 3),
+        ([None, b"b", None], [INVALID, INNOCENT, INVALID]),
+    ],
+)
+def test_librdkafka_parses_the_rejection_of_invalid_records(gateways, name: str, keys, wanted):
+    """If a response names only one record, librdkafka gives its error to the whole batch."""
     settings = {"bootstrap.servers": gateways[0]}
     admin = AdminClient(settings)
     admin.create_topics([ConfluentTopic(name, 1, 1, config={"cleanup.policy": "compact"})])[name].result()
@@ -131,8 +147,27 @@ def test_librdkafka_tells_the_one_invalid_record_from_the_rest_of_its_batch(gate
     producer.produce(name, b"v", key=b"first")  # the partition is known before the batch begins
     assert producer.flush(WAIT_SECONDS) == 0
     codes = []
-    for key in b"a", None, b"c":
+    for key in keys:
         producer.produce(name, b"v", key=key, on_delivery=lambda error, _: codes.append(error.code()))
     assert producer.flush(WAIT_SECONDS) == 0
-    other = KafkaError._INVALID_DIFFERENT_RECORD
-    assert codes == [other, KafkaError.INVALID_RECORD, other]
+    assert codes == wanted
+
+
+def test_the_lag_of_a_group_counts_priorities_that_it_has_not_subscribed_to(gateways, kafka_cluster, name):
+    with millpond.sync.connect(kafka_cluster.bootstrap) as client, client.producer() as producer:
+        client.admin.create_topic(name, partitions=1)
+        producer.send(name, b"newsletter")
+        producer.send(name, b"code", priority="high")
+        settings = {"bootstrap.servers": gateways[0], "group.id": name, "auto.offset.reset": "earliest"}
+        with closing(Consumer(settings)) as consumer:
+            consumer.subscribe([name])
+            assert [each.value() for each in consumer.consume(1, WAIT_SECONDS)] == [b"newsletter"]
+            consumer.commit(asynchronous=False)
+            lags = {each.topic: each.lag_records for each in client.admin.describe_group(name).offsets}
+            assert lags == {name: 0, f"{name}.high": 1}
+
+            def is_measured() -> bool:
+                groups = client.admin.measure(topics=False, queues=False).groups
+                return [each.lag_records for each in groups if each.group == name and each.members] == [1]
+
+            block_until(is_measured, "brokers count the priority")

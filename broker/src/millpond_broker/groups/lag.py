@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from millpond.wire.companions import PRIORITIES, companion, companion_id
+from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion, companion_id
 from millpond.wire.names import NAME_CHARACTERS_MAX
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.backoff import Backoff
@@ -424,30 +424,35 @@ def _question(partition: Partition, position: StoredPosition) -> ReadPosition:
 def _read_positions(group: Group, topics: Topics) -> dict[Partition, StoredPosition]:
     """Return the position in each partition of the topics that the group reads; 0 where it has none.
 
-    A group without members counts as reading all topics in which it has positions, with their priorities.
-    For a group with members, the topics that all of them have left are omitted.
+    A group without members counts as reading all topics in which it has positions. For a group with members,
+    the topics that all of them have left are omitted. A topic includes its priorities, even if the members
+    are Kafka clients that have not subscribed to those.
     """
-    read: dict[Partition, StoredPosition] = {}
-    held_topic_ids = {topic_id for topic_id, _ in group.held}
+    topic_ids = {topic_id for topic_id, _ in group.held}
     subscribed_names = {name for member in group.members.values() for name in group.topics_of(member)}
-    topic_ids = held_topic_ids | group.positions.keys()
-    if not group.members:
-        topic_ids |= {it for topic_id in topic_ids for it in _priority_topic_ids(topic_id, topics)}
+    for topic_id in group.positions:
+        name, _ = topics.by_id.get(topic_id, ("", 0))
+        if name in subscribed_names or not subscribed_names:
+            topic_ids.add(topic_id)
+    topic_ids |= {it for topic_id in topic_ids for it in _priority_topic_ids(topic_id, topics)}
+    read: dict[Partition, StoredPosition] = {}
     for topic_id in topic_ids:
         positions = group.positions.get(topic_id, {})
-        name, partitions = topics.by_id.get(topic_id, ("", 0))
-        is_read_now = name in subscribed_names or topic_id in held_topic_ids
-        if subscribed_names and not is_read_now:
-            continue
+        _, partitions = topics.by_id.get(topic_id, ("", 0))
         for number in range(partitions):
             read[topic_id, number] = positions.get(number, _AT_START)
     return read
 
 
 def _priority_topic_ids(topic_id: str, topics: Topics) -> Iterator[str]:
+    """Yield the ids of a topic's priority topics; for `TOPIC.dlq`, those of their dead-letter topics."""
     name, _ = topics.by_id.get(topic_id, ("", 0))
-    for other in {companion(name, priority) for priority in PRIORITIES} - {name}:
-        if (topic := topics.by_name.get(other)) is not None:
-            candidate_id = bytes.fromhex(topic.topic_id)
-            if companion_id(candidate_id, bytes.fromhex(topic_id)) == candidate_id:
-                yield topic.topic_id
+    stem = name.removesuffix(DEAD_LETTERS)
+    owner = topics.by_name.get(stem)
+    for other in {companion(stem, priority) for priority in PRIORITIES} - {stem}:
+        tier = topics.by_name.get(other)
+        read = topics.by_name.get(other + name.removeprefix(stem))
+        if owner is not None and tier is not None and read is not None:
+            tier_id = bytes.fromhex(tier.topic_id)
+            if companion_id(tier_id, bytes.fromhex(owner.topic_id)) == tier_id:
+                yield read.topic_id

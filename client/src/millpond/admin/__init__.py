@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -20,6 +21,7 @@ from millpond._core.admin.tolerance import FaultTolerance, fault_tolerance
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
 from millpond._core.mistaken_times import checked_offset
+from millpond._core.queue_topics import with_priorities
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -73,6 +75,8 @@ OFFSETS_WAIT_SECONDS: Final = 5.0
 leaves them out.
 """
 
+_TrimPlan = list[tuple[TopicView, dict[int, int]]]
+"""Topics, each with the offsets to which its partitions are to be trimmed."""
 
 COMPACTION_SECONDS_MAX: Final = 3600.0
 """The default timeout of `compact_topic`, which reads whole partitions."""
@@ -134,10 +138,16 @@ class TopicDescription:
     """The effective value of every setting, as a string."""
     partitions: tuple[PartitionDescription, ...]
     """The partitions, ordered by number."""
+    priority_partitions: Mapping[str, tuple[PartitionDescription, ...]] = field(default_factory=dict)
+    """The partitions of each priority topic, such as `emails.low`. Only `Admin.describe_topic` fills this."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return dict_of(self, without=("replicas", "min_insync")) | {"id": str(self.id)}
+        found = dict_of(self, without=("replicas", "min_insync", "priority_partitions")) | {
+            "id": str(self.id)
+        }
+        priorities = {name: [it.as_dict() for it in its] for name, its in self.priority_partitions.items()}
+        return found | {"priority_partitions": priorities} if priorities else found
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -346,7 +356,7 @@ class Admin(
         await calls.delete_topic(self._connection, name, self._connection.deadline(timeout))
 
     async def describe_topic(self, name: str, *, timeout: Duration | None = None) -> TopicDescription:
-        """Describe a topic, including the log offsets of its partitions.
+        """Describe a topic, including the log offsets of its partitions and those of its priorities.
 
         The offsets come from the partition leaders. They are None for a partition that has no leader, or
         whose leader does not respond within five seconds.
@@ -369,7 +379,13 @@ class Admin(
             0 0 3
             ```
         """
-        return await self._describe(name, self._connection.deadline(timeout))
+        deadline = self._connection.deadline(timeout)
+        topic = await self._describe(name, deadline)
+        priorities = {}
+        for view in self._priorities_of(name):
+            with suppress(UnknownTopic):  # it was deleted meanwhile
+                priorities[view.name] = (await self._describe(view.name, deadline)).partitions
+        return replace(topic, priority_partitions=priorities)
 
     async def list_topics(
         self, *, internal: bool = False, timeout: Duration | None = None
@@ -466,8 +482,8 @@ class Admin(
         """Delete a topic's oldest records, up to an offset, a time or the end.
 
         Trimming stops at the first open transaction, and is durable when the call returns. A partition that
-        already starts after `before` is unchanged. Priority topics, dead letters and scheduled messages are
-        not trimmed.
+        already starts after `before` is unchanged. Without `partition`, a trim to a time or the end covers
+        the topic's priorities. Dead letters and scheduled messages are not trimmed.
 
         Args:
             name: The name of an existing topic.
@@ -476,7 +492,7 @@ class Admin(
             timeout: Seconds to wait. None uses the client's timeout.
 
         Returns:
-            The new log start offset of each partition, by partition number.
+            The new log start offset of each partition of normal priority, by partition number.
 
         Raises:
             OffsetOutOfRange: The offset is past the high watermark of any of the partitions. Nothing is
@@ -485,8 +501,11 @@ class Admin(
             UnknownPartition: The topic has no such partition.
         """
         deadline = self._connection.deadline(timeout)
-        topic, offsets = await self._plan_trim(name, before, partition, deadline)
-        return await calls.trim_topic(self._connection, topic, offsets, deadline)
+        return (await self._trim(await self._plan_trim(name, before, partition, deadline), deadline))[name]
+
+    async def _trim(self, plan: _TrimPlan, deadline: Deadline) -> dict[str, dict[int, int]]:
+        """Carry out a plan, and return the new log starts by topic and partition."""
+        return {it.name: await calls.trim_topic(self._connection, it, ends, deadline) for it, ends in plan}
 
     async def _plan_trim(
         self,
@@ -496,21 +515,22 @@ class Admin(
         deadline: Deadline,
         *,
         dry_run: bool = False,
-    ) -> tuple[TopicView, dict[int, int]]:
-        """Return the topic, and the offset to which each partition is to be trimmed."""
+    ) -> _TrimPlan:
         await catch_up(self._connection, deadline)
         topic = await self._connection.topic(name, deadline)
         numbers = _checked_partitions(topic, None if partition is None else [partition])
         if not isinstance(before, str | datetime | bool):
             before = checked_offset(before, "before")
-            offsets = dict.fromkeys(numbers, before)
             # Brokers check a partition only after they have trimmed the earlier ones.
             if dry_run or len(numbers) > 1:
                 await self._check_all_reach(topic, numbers, before, deadline)
-        else:
-            found = await self._offsets_at(topic, numbers, before, deadline)
-            offsets = {key.partition: offset for key, offset in found.items()}
-        return topic, offsets
+            return [(topic, dict.fromkeys(numbers, before))]
+        plan = []
+        for view in (topic, *(self._priorities_of(name) if partition is None else ())):
+            chosen = numbers if view is topic else _checked_partitions(view, None)
+            found = await self._offsets_at(view, chosen, before, deadline)
+            plan.append((view, {key.partition: offset for key, offset in found.items()}))
+        return plan
 
     async def give_up_damaged(
         self, name: str, *, partition: int, timeout: Duration | None = None
@@ -581,7 +601,7 @@ class Admin(
         wait: bool = False,
         timeout: Duration | None = None,
     ) -> TopicDescription:
-        """Move partitions to other brokers.
+        """Move partitions to other brokers, in all of the topic's priorities.
 
         New replicas are added first, and the old ones are removed once the new ones are in sync. Producers
         and consumers are not interrupted. To cancel a reassignment, reassign the partition to its original
@@ -607,7 +627,14 @@ class Admin(
         """
         deadline = self._connection.deadline(timeout)
         topic = await calls.reassign(self._connection, name, replicas, deadline)
+        await catch_up(self._connection, deadline)
+        priorities = [
+            await calls.reassign(self._connection, view.name, replicas, deadline)
+            for view in self._priorities_of(name)
+        ]
         if wait:
+            for view in priorities:
+                await calls.moved(self._connection, view, replicas, deadline)
             topic = await calls.moved(self._connection, topic, replicas, deadline)
         return _topic_description(topic)
 
@@ -625,7 +652,8 @@ class Admin(
 
         Args:
             topic: The topic whose leaders to elect. None means all topics.
-            partitions: The partition numbers within `topic`. None means all partitions.
+            partitions: The partition numbers within `topic`. None means all partitions, and unless the
+                election is `unclean`, those of its priorities.
             unclean: Instead, elect leaders for the partitions of `topic` that have none. Any running replica
                 can be elected, and acknowledged records that it does not have are lost.
             timeout: Seconds to wait. None uses the client's timeout.
@@ -640,13 +668,16 @@ class Admin(
         """
         if topic is None and (partitions is not None or unclean):
             raise TypeError("partitions= and unclean= require a topic")
-        return await calls.elect_leaders(
-            self._connection,
-            topic or "",
-            partitions or (),
-            self._connection.deadline(timeout),
-            unclean=unclean,
-        )
+        deadline = self._connection.deadline(timeout)
+        names = [topic or ""]
+        if topic is not None and not partitions and not unclean:
+            names += [view.name for view in self._priorities_of(topic)]
+        elected: dict[TopicPartition, int] = {}
+        for name in names:
+            elected |= await calls.elect_leaders(
+                self._connection, name, partitions or (), deadline, unclean=unclean
+            )
+        return elected
 
     async def drain(
         self, broker: int, *, timeout: Duration | None = None
@@ -800,7 +831,8 @@ class Admin(
             at: `"beginning"`, `"end"`, or a time, as a `datetime` or in milliseconds since 1970 (UTC). A time
                 after the last record returns the end. A warning is logged if retention may have deleted
                 records after that time.
-            partitions: The partition numbers to query. None means all partitions.
+            partitions: The partition numbers to query. None means all partitions, including those of the
+                topic's priorities.
             timeout: Seconds to wait. None uses the client's timeout.
 
         Raises:
@@ -809,7 +841,17 @@ class Admin(
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)
-        return await self._offsets_at(view, _checked_partitions(view, partitions), at, deadline, warns=True)
+        found = await self._offsets_at(view, _checked_partitions(view, partitions), at, deadline, warns=True)
+        if partitions is None:
+            await catch_up(self._connection, deadline)  # a priority's topic may be new
+            for view in self._priorities_of(topic):
+                found |= await self._offsets_at(view, range(len(view.partitions)), at, deadline, warns=True)
+        return found
+
+    def _priorities_of(self, topic: str) -> list[TopicView]:
+        """Return the other topics that this name includes."""
+        known = self._connection.view.topics
+        return [known[name] for name in with_priorities(topic, known) if name != topic]
 
     async def _describe(self, name: str, deadline: Deadline) -> TopicDescription:
         topics = await calls.describe(self._connection, (name,), deadline)

@@ -161,10 +161,10 @@ class GroupAdmin:
         held = {member.member_id: calls.partitions_of(member.assigned) for member in found.members}
         committed = {(each.topic_id, each.partition): calls.position_of(each) for each in found.offsets}
         read = {topic_id for topic_id, _ in (*committed, *chain.from_iterable(held.values()))}
-        if not found.members:  # the next member will read the priorities that have appeared meanwhile
-            by_name = self._connection.view.topics
-            names = [topics[topic_id].name for topic_id in read & topics.keys()]
-            read |= {by_name[each].topic_id for name in names for each in with_priorities(name, by_name)}
+        # Priorities count even if no member reads them, as with Kafka clients that have not subscribed.
+        by_name = self._connection.view.topics
+        names = [topics[topic_id].name for topic_id in read & topics.keys()]
+        read |= {by_name[each].topic_id for name in names for each in with_priorities(name, by_name)}
         # Topics that were just deleted, or that this client has not heard of yet, are left out.
         known = {
             (topic_id, number): TopicPartition(topics[topic_id].name, number)

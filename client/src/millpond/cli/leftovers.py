@@ -33,13 +33,13 @@ async def report(leftovers: AsyncIterator[str]) -> None:
         say(f"millpond: could not check what else remains: {error}")
 
 
-async def unfinished_before(client: Client, topic: str, offsets: dict[int, int]) -> list[str]:
+async def unfinished_before(client: Client, topic: str, offsets: dict[str, dict[int, int]]) -> list[str]:
     """Describe each queue's unfinished messages before these offsets. An error here is only a warning."""
     from millpond._core.queue_topics import owner_of  # noqa: PLC0415 - `--help` does not need it
     from millpond.wire.records.record import TopicPartition  # noqa: PLC0415 - likewise
 
     owner = topic if topic.endswith(DEAD_LETTERS) else owner_of(topic, client.connection.view.topics)
-    ends = {TopicPartition(topic, number): offset for number, offset in offsets.items()}
+    ends = {TopicPartition(name, number): end for name, its in offsets.items() for number, end in its.items()}
     deadline = client.connection.deadline(COUNT_SECONDS)
     lines = []
     try:
@@ -63,7 +63,7 @@ async def after_trim(
     """Yield a line for each related topic with such records, and for scheduled messages.
     A line suggests a command only if that deletes what the user has asked to delete in this topic.
     """
-    from millpond._core.queue_topics import related_topics  # noqa: PLC0415 - `--help` does not need it
+    from millpond._core.queue_topics import related_topics, with_priorities  # noqa: PLC0415 - slow to load
     from millpond._transport.admin.offsets import OffsetQuestion, list_offsets  # noqa: PLC0415 - nor this
 
     until = "end" if isinstance(before, int) else before  # an offset means nothing in another topic
@@ -71,6 +71,8 @@ async def after_trim(
     position = until.isoformat() if isinstance(until, datetime) else until
     known = client.connection.view.topics
     names = related_topics(topic, known)
+    if partition is None and not isinstance(before, int):
+        names = [name for name in names if name not in with_priorities(topic, known)]
     for root in rate_topics_of(topic, known):
         names += [root, *related_topics(root, known)]
     timestamp = milliseconds(until) if isinstance(until, datetime) else None

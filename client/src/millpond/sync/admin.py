@@ -101,7 +101,7 @@ class Admin:
         InvalidRequest: The topic is the state of an app with unfinished jobs. Use `TaskAdmin.delete`.
     """
     describe_topic = _as_blocking(asyncio_admin.Admin.describe_topic)
-    """Describe a topic, including the log offsets of its partitions.
+    """Describe a topic, including the log offsets of its partitions and those of its priorities.
 
     The offsets come from the partition leaders. They are None for a partition that has no leader, or
     whose leader does not respond within five seconds.
@@ -186,8 +186,8 @@ class Admin:
     """Delete a topic's oldest records, up to an offset, a time or the end.
 
     Trimming stops at the first open transaction, and is durable when the call returns. A partition that
-    already starts after `before` is unchanged. Priority topics, dead letters and scheduled messages are
-    not trimmed.
+    already starts after `before` is unchanged. Without `partition`, a trim to a time or the end covers
+    the topic's priorities. Dead letters and scheduled messages are not trimmed.
 
     Args:
         name: The name of an existing topic.
@@ -196,7 +196,7 @@ class Admin:
         timeout: Seconds to wait. None uses the client's timeout.
 
     Returns:
-        The new log start offset of each partition, by partition number.
+        The new log start offset of each partition of normal priority, by partition number.
 
     Raises:
         OffsetOutOfRange: The offset is past the high watermark of any of the partitions. Nothing is
@@ -227,7 +227,7 @@ class Admin:
         UnknownPartition: The topic has no such partition.
     """
     reassign = _as_blocking(asyncio_admin.Admin.reassign)
-    """Move partitions to other brokers.
+    """Move partitions to other brokers, in all of the topic's priorities.
 
     New replicas are added first, and the old ones are removed once the new ones are in sync. Producers
     and consumers are not interrupted. To cancel a reassignment, reassign the partition to its original
@@ -346,7 +346,8 @@ class Admin:
 
     Args:
         topic: The topic whose leaders to elect. None means all topics.
-        partitions: The partition numbers within `topic`. None means all partitions.
+        partitions: The partition numbers within `topic`. None means all partitions, and unless the
+            election is `unclean`, those of its priorities.
         unclean: Instead, elect leaders for the partitions of `topic` that have none. Any running replica
             can be elected, and acknowledged records that it does not have are lost.
         timeout: Seconds to wait. None uses the client's timeout.
@@ -583,7 +584,8 @@ class Admin:
         at: `"beginning"`, `"end"`, or a time, as a `datetime` or in milliseconds since 1970 (UTC). A time
             after the last record returns the end. A warning is logged if retention may have deleted
             records after that time.
-        partitions: The partition numbers to query. None means all partitions.
+        partitions: The partition numbers to query. None means all partitions, including those of the
+            topic's priorities.
         timeout: Seconds to wait. None uses the client's timeout.
 
     Raises:

@@ -13,7 +13,7 @@ from millpond import TopicPartition
 from millpond.admin import Admin
 from millpond.admin.scans import Cursor, Scan, cursor_of, has_field, has_text
 from millpond.errors import InvalidRequest
-from millpond.gateways import TopicView, find_topic, topic_mark_of
+from millpond.gateways import TopicView, find_topic, topic_mark_of, view_of, with_priorities
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     HttpCall,
@@ -25,7 +25,7 @@ from millpond_gateway.http.operations import (
     milliseconds_of,
 )
 from millpond_gateway.http.pages import Next, Rows, decode_cursor, encode_opaque
-from millpond_gateway.http.positions import Position, carrier_into
+from millpond_gateway.http.positions import PRIORITY_STEP, Position, carrier_into, stream_number
 from millpond_gateway.http.readers import AnyRecord
 from millpond_gateway.http.steps import JsonField, Needle, Walk, verdicts
 from millpond_gateway.http.values import Message, message_of
@@ -63,7 +63,9 @@ class Browsed(msgspec.Struct, kw_only=True):
 
 
 class _Place(NamedTuple):
-    """Where a search is. It is the content of the cursors `next` and `tail`."""
+    """Where a search is. It is the content of the cursors `next` and `tail`. Partitions are named by their
+    `stream_number`.
+    """
 
     ends: dict[Partition, Offset]
     """The end offsets of the partitions when the search began."""
@@ -94,12 +96,18 @@ def _decode_place(text: str, topic: TopicView) -> _Place:
     carrier = carrier_into(topic, int(marked[2]))
 
     def carry(number: int, offset: int) -> int:
-        return carrier.carry(number, Position(offset)).offset
+        if number < PRIORITY_STEP:
+            return carrier.carry(number, Position(offset)).offset
+        # A priority has no mark in the cursor, so in another topic it is read again from its start.
+        return offset if int(marked[2]) == topic_mark_of(topic.topic_id) else 0
 
     place = place._replace(ends={number: carry(number, end) for number, end in place.ends.items()})
     if place.left is None:
         return place
-    left = {number: (carry(number, start), carry(number, end)) for number, (start, end) in place.left.items()}
+    left = {
+        number: (carry(number, start), carry(number, end) if number < PRIORITY_STEP else end)
+        for number, (start, end) in place.left.items()
+    }
     return place._replace(left=left)
 
 
@@ -110,7 +118,7 @@ def _count(spans: dict[int, tuple[int, int]]) -> int:
 async def _offsets(admin: Admin, call: HttpCall, at: int | Literal["beginning", "end"]) -> dict[int, int]:
     partitions = None if call.query.partition is None else [call.query.partition]
     found = await admin.list_offsets(call.path.topic, at=at, partitions=partitions)
-    return {key.partition: offset for key, offset in found.items()}
+    return {stream_number(call.path.topic, key): offset for key, offset in found.items()}
 
 
 async def _first_place(admin: Admin, call: HttpCall) -> _Place:
@@ -124,7 +132,11 @@ async def _first_place(admin: Admin, call: HttpCall) -> _Place:
         return _Place(ends)
     time = milliseconds_of(wanted.timestamp, "timestamp")
     starts = await _offsets(admin, call, "beginning" if time is None else time)
-    spans = {number: (max(starts[number], wanted.offset or 0), end) for number, end in ends.items()}
+    spans = {
+        number: (max(starts[number], wanted.offset or 0), end)
+        for number, end in ends.items()
+        if wanted.offset is None or number < PRIORITY_STEP  # an offset means nothing in another priority
+    }
     return _Place(ends, spans, wanted.start == "newest" or not given, _count(spans))
 
 
@@ -163,7 +175,7 @@ def _matches(wanted: Browse, record: AnyRecord, decoded: bytes | None) -> bool:
 
 
 async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
-    """Read or search the messages of all partitions, in steps of about a second.
+    """Read or search the messages of all partitions and priorities, in steps of about a second.
 
     Repeat the request with `next` as `after` until that is null. An answer may have no messages before that.
 
@@ -194,10 +206,21 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
         place = await _first_place(admin, call) if wanted.after is None else _decode_place(wanted.after, view)
         if is_live := place.left is None:
             place = await _later_place(gateway, call, place.ends)
-        spans = {TopicPartition(topic, number): span for number, span in (place.left or {}).items()}
+        names = with_priorities(topic, view_of(await gateway.cluster.client()).topics)
+        by_step = {stream_number(topic, TopicPartition(name, 0)) // PRIORITY_STEP: name for name in names}
+        spans = {
+            TopicPartition(name, number % PRIORITY_STEP): span
+            for number, span in (place.left or {}).items()
+            if (name := by_step.get(number // PRIORITY_STEP)) is not None
+        }
         walk = Walk(scan, cursor_of(spans))
         messages = await walk.page(wanted.limit, rows_of)
-    left = walk.cursor.spans[topic] if walk.cursor is not None and walk.cursor.spans else {}
+    unread = walk.cursor.spans if walk.cursor is not None and walk.cursor.spans else {}
+    left = {
+        stream_number(topic, TopicPartition(name, number)): span
+        for name, its in unread.items()
+        for number, span in its.items()
+    }
     # A live search that stopped early continues its tail at the first offsets that it has not read.
     tail = place.ends | {number: start for number, (start, _) in left.items() if is_live}
     return Browsed(

@@ -72,7 +72,7 @@ async def consume(gateway: Gateway, call: HttpCall) -> Messages:
             raise InvalidRequest(reason=f"parameter 'topic' is missing, and there are {len(names)} topics")
         (topic,) = names
     if partition is None:
-        count = len(await admin.list_offsets(topic))
+        count = sum(key.topic == topic for key in await admin.list_offsets(topic))
         if count != 1:
             raise InvalidRequest(reason=f"parameter 'partition' is missing, and {topic!r} has {count}")
         partition = 0

@@ -8,9 +8,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from millpond import TopicPartition
 from millpond.errors import InvalidRequest
-from millpond.gateways import view_of, with_priorities
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of, report_skipped
 from millpond_gateway.http.operations import (
@@ -226,11 +224,8 @@ async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     group = call.path.group
     topic = wanted.topic
     # Everything is read before the reset, so that a request that has changed offsets cannot fail later.
-    starts: dict[TopicPartition, int] = {}
-    ends: dict[TopicPartition, int] = {}
-    for name in with_priorities(topic, view_of(await gateway.cluster.client()).topics):
-        starts |= await admin.list_offsets(name)
-        ends |= await admin.list_offsets(name, at="end")
+    starts = await admin.list_offsets(topic)
+    ends = await admin.list_offsets(topic, at="end")
     described = await admin.describe_group(group)
     before = {(each.topic, each.partition): each.committed for each in described.offsets}
     found = await admin.reset_offsets(

@@ -86,9 +86,7 @@ class _TopicSource:
             on_gap=self._on_gap,
             buffer_bytes=BUFFER_BYTES,
         )
-        self._ends = {}
-        for name in dict.fromkeys(key.topic for key in consumer.assignment):
-            self._ends |= await client.admin.list_offsets(name, at="end", partitions=self._partitions)
+        self._ends = await client.admin.list_offsets(self._topic.name, at="end", partitions=self._partitions)
         for key in consumer.assignment:
             if before.positions:
                 position = await self._position_in(before, key)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from contextlib import suppress
-from typing import Annotated, Literal
+from dataclasses import replace
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from millpond.admin.activity import GroupFigures, QueueFailures, QueueFigures, TopicFigures
 from millpond.errors import UnknownSchema
-from millpond.gateways import is_built_in
+from millpond.gateways import PRIORITIES, companion, is_built_in
 from millpond.tasks import app_in, app_of_queue
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
@@ -127,17 +128,31 @@ class SubjectSummaries(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+_SUMMED: Final = ("messages", "size_bytes", "records_in", "offline", "under_replicated")
+
+
 def _is_main(topic: TopicFigures) -> bool:
     """Whether a topic is one that users write to and read themselves."""
     is_of_app = app_in(topic.name) is not None or app_of_queue(topic.name) is not None
     return topic.owner == topic.name and not is_built_in(topic.name) and not is_of_app
 
 
+def _with_priorities(topic: TopicFigures, by_name: dict[str, TopicFigures]) -> TopicFigures:
+    """Return a main topic's statistics, with those of its priority topics added."""
+    found = (by_name.get(companion(topic.name, priority)) for priority in PRIORITIES)
+    parts = [it for it in found if it is not None and it.owner == topic.name]
+    totals: dict[str, Any] = {name: sum(getattr(it, name) for it in parts) for name in _SUMMED}
+    return replace(topic, **totals)
+
+
 async def summarize_topics(gateway: Gateway, call: HttpCall) -> TopicSummaries:
     """List topics with their sizes, rates and the health of their partitions."""
     wanted: TopicListing = call.query
     figures = await (await gateway.admin()).measure(queues=False, groups=False)
-    found = [it for it in figures.topics if wanted.all or _is_main(it)]
+    by_name = {it.name: it for it in figures.topics}
+    found = list(figures.topics)
+    if not wanted.all:
+        found = [_with_priorities(it, by_name) for it in found if _is_main(it)]
     topics, after, total = listing_of(
         found, wanted, lambda it: (-it.size_bytes if wanted.sort == "size" else 0, it.name), tuple[int, str]
     )

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.errors import MillpondError, QueueFull, UnknownTopic
-from millpond.gateways import PRIORITIES, companion
 from millpond_gateway.mqtt.queues.names import DEFAULT_GROUP
 from millpond_gateway.mqtt.queues.source import Start
 from millpond_gateway.shared.cluster import Cluster
@@ -126,13 +125,9 @@ class FirstJobs:
     async def _count(self, topic: str) -> int | None:
         """Return the number of jobs of all priorities; None if the queue has a group."""
         admin = (await self._cluster.client()).admin
-        count = 0
         with suppress(UnknownTopic):
             if await admin.list_queues(topic):
                 return None
-        for priority in PRIORITIES:
-            with suppress(UnknownTopic):
-                name = companion(topic, priority)
-                ends, starts = await admin.list_offsets(name, at="end"), await admin.list_offsets(name)
-                count += sum(ends.values()) - sum(starts.values())
-        return count
+            ends, starts = await admin.list_offsets(topic, at="end"), await admin.list_offsets(topic)
+            return sum(end - starts.get(key, end) for key, end in ends.items())
+        return 0

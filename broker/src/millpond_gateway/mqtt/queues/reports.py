@@ -16,7 +16,6 @@ from millpond.errors import MillpondError, UnknownTopic
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode
 from millpond_gateway.mqtt.queue_port import Client, Gone, TooLarge
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.messages import PRIORITIES
 from millpond_gateway.mqtt.queues.names import Verb, topic_of
 from millpond_gateway.shared.cluster import Cluster
 
@@ -66,11 +65,10 @@ class Report:
         admin = (await self._cluster.client()).admin
         groups = [found.group for found in await admin.list_queues(self._topic)]
         stored = 0
-        for priority in PRIORITIES:
-            name = self._topic if priority == "normal" else f"{self._topic}.{priority}"
-            with suppress(UnknownTopic):  # there are no such messages
-                topic = await admin.describe_topic(name)
-                stored += sum((each.high_watermark or 0) - (each.log_start or 0) for each in topic.partitions)
+        with suppress(UnknownTopic):  # there are no messages
+            topic = await admin.describe_topic(self._topic)
+            for partitions in (topic.partitions, *topic.priority_partitions.values()):
+                stored += sum((each.high_watermark or 0) - (each.log_start or 0) for each in partitions)
         described = [await admin.describe_queue(self._topic, group) for group in groups]
         return {
             "queue": self._queue,

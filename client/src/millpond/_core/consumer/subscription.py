@@ -83,7 +83,8 @@ def check_offsets(view: ClusterView, subscription: Subscription, name: str, posi
     """If the option `name` has offsets by partition, raise unless they exist in the topics to read."""
     if not isinstance(position, Mapping):
         return
-    names = subscription.names(view.topics)
+    # `list_offsets` includes priorities, whose offsets a consumer of chosen partitions ignores.
+    names = {each for name in subscription.names(view.topics) for each in with_priorities(name, view.topics)}
     for topic, partition in position:
         if topic not in view.topics:
             raise UnknownTopic(topic=topic)

@@ -264,15 +264,11 @@ async def _print_last(
     sink: Sink,
 ) -> dict[TopicPartition, int]:
     """Print the last records, and return the offsets at which the partitions have ended."""
-    from millpond._core.queue_topics import with_priorities  # noqa: PLC0415 - the help needs no SDK
-    from millpond.cli.last_records import batch_of, last_records  # noqa: PLC0415 - likewise
+    from millpond.cli.last_records import batch_of, last_records  # noqa: PLC0415 - the help needs no SDK
 
-    starts: dict[TopicPartition, int] = {}
-    ends: dict[TopicPartition, int] = {}
-    for name in [topic] if partitions else with_priorities(topic, client.connection.view.topics):
-        found = await client.admin.list_offsets(name, at="end", partitions=partitions or None)
-        ends |= found
-        starts |= await client.admin.list_offsets(name, partitions=[key.partition for key in found])
+    ends = await client.admin.list_offsets(topic, at="end", partitions=partitions or None)
+    starts = await client.admin.list_offsets(topic, partitions=partitions or None)
+    starts = {key: starts.get(key, end) for key, end in ends.items()}  # a partition may be newer than `ends`
     for record in await last_records(client, starts, ends, count):
         await sink.write(await lines(batch_of(record)))
     return ends

@@ -23,7 +23,7 @@ from millpond.wire.names import BROKER_ID_MAX, is_reserved_name
 
 if TYPE_CHECKING:
     from millpond._transport.admin.topics import CompactedPartition
-    from millpond.admin import TopicDescription
+    from millpond.admin import PartitionDescription, TopicDescription
     from millpond.client import Client
 
 
@@ -199,6 +199,9 @@ def _print_topic(common: CommonOptions, topic: TopicDescription, *, hides_defaul
     print("config: " + " ".join(settings))
     columns = "PARTITION LEADER EPOCH REPLICAS ISR ELR LOG-START HIGH-WATERMARK LOG-END".split()
     print_table(columns, [tuple(partition.as_dict().values()) for partition in topic.partitions])
+    for name, partitions in topic.priority_partitions.items():
+        print(f"\n{name}:")
+        print_table(columns, [tuple(partition.as_dict().values()) for partition in partitions])
 
 
 @command.command("delete")
@@ -356,7 +359,7 @@ def _parse_broker_ids(_context: click.Context, _parameter: click.Parameter, valu
 def reassign(
     common: CommonOptions, name: str, *, partition: int, replicas: tuple[int, ...], wait: bool
 ) -> None:
-    """Move a partition of the topic NAME to other brokers.
+    """Move a partition of the topic NAME, in all priorities, to other brokers.
 
     Producers and consumers are not interrupted. New replicas are added first, and the old ones are removed
     once the new ones are in sync. To cancel a move, reassign the partition to its original replicas.
@@ -460,9 +463,9 @@ def trim(
 ) -> None:
     """Permanently delete the oldest records from the topic NAME.
 
-    Prints each partition's new start offset and the number of deleted and remaining offsets. Priority topics,
-    dead letters and scheduled messages are not trimmed. The output lists them, along with any queues that
-    lose unfinished messages.
+    Prints each partition's new start offset and the number of deleted and remaining offsets. Without
+    --partition, a trim to a time or the end covers all priorities. Dead letters and scheduled messages are
+    not trimmed. The output lists them, along with any queues that lose unfinished messages.
 
     Examples:
       millpond topic trim orders --before 1000 --partition 0
@@ -475,11 +478,18 @@ def trim(
     async def work(client: Client) -> None:
         old = await client.admin.describe_topic(name)
         deadline = client.connection.deadline(None)
-        _, starts = await client.admin._plan_trim(name, before, partition, deadline, dry_run=dry_run)  # noqa: SLF001 - the public call has no preview
+        plan = await client.admin._plan_trim(name, before, partition, deadline, dry_run=dry_run)  # noqa: SLF001 - the public call has no preview
+        starts = {topic.name: offsets for topic, offsets in plan}
         unfinished = await leftovers.unfinished_before(client, name, starts)
         if not dry_run:
-            starts = await client.admin.trim_topic(name, before=before, partition=partition)
-        _print_trim(common, old, starts, dry_run=dry_run)
+            starts = await client.admin._trim(plan, client.connection.deadline(None))  # noqa: SLF001 - likewise
+        for topic, offsets in starts.items():
+            if topic != name and not common.as_objects:
+                print(f"\n{topic}:")
+            logs = old.partitions if topic == name else old.priority_partitions.get(topic, ())
+            _print_trim(common, topic, logs, offsets, dry_run=dry_run)
+        if dry_run and not common.as_objects:
+            print("dry run: nothing was changed")
         for messages in unfinished:
             say(f"millpond: {'would delete' if dry_run else 'deleted'} {messages}")
         if not is_reserved_name(name):
@@ -489,9 +499,14 @@ def trim(
 
 
 def _print_trim(
-    common: CommonOptions, old: TopicDescription, log_starts: dict[int, int], *, dry_run: bool
+    common: CommonOptions,
+    topic: str,
+    old: tuple[PartitionDescription, ...],
+    log_starts: dict[int, int],
+    *,
+    dry_run: bool,
 ) -> None:
-    logs = dict(enumerate(old.partitions))
+    logs = dict(enumerate(old))
     rows = []
     for number in sorted(log_starts):
         start = log_starts[number]
@@ -503,8 +518,6 @@ def _print_trim(
         rows.append({"partition": number, "log_start": start, "deleted": deleted, "remaining": remaining})
     if not common.as_objects:
         print_table(("PARTITION", "LOG-START", "DELETED", "REMAINING"), [list(row.values()) for row in rows])
-        if dry_run:
-            print("dry run: nothing was changed")
         return
     for row in rows:
-        common.print_object({"topic": old.name, **row, "dry_run": dry_run})
+        common.print_object({"topic": topic, **row, "dry_run": dry_run})

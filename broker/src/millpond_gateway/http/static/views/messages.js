@@ -8,7 +8,7 @@ const LIVE_ROWS = 200;
 const LIVE_PAUSE_MS = 300; // between two polls, so that a busy topic does not keep the browser busy
 const LIVE_WAIT_SECONDS = 20;
 
-const keyOf = ({ partition, offset }) => `${partition}:${offset}`;
+const keyOf = ({ topic, partition, offset }) => `${topic}:${partition}:${offset}`;
 const isJson = ({ headers }) =>
   (Array.isArray(headers) ? Object.fromEntries(headers) : headers)["content-type"] === "application/json";
 

@@ -17,7 +17,7 @@ function Change({ topic, setting, close }) {
   const [value, setValue] = useState(setting.value);
   const body = value === setting.default || (value === "" && setting.default === undefined) ? { unset: [name] } : { config: { [name]: value } };
   const mayDelete = DELETING.includes(name) && value !== setting.value && value !== "-1" && !(setting.value !== "-1" && Number(value) > Number(setting.value));
-  const messages = topic.partitions.reduce((total, each) => total + (each.high_watermark - each.log_start), 0);
+  const messages = [topic.partitions, ...Object.values(topic.priority_partitions)].flat().reduce((total, each) => total + (each.high_watermark - each.log_start), 0);
   const hint = [inWords(name, value), setting.default !== undefined && `The default is ${setting.default}`].filter(Boolean).join(". ");
   return html`
     <${Dialog} title="Change ${name}" label="Save" close=${close} danger=${mayDelete} disabled=${value === setting.value}

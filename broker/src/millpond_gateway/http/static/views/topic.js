@@ -12,6 +12,7 @@ import { Send } from "./send.js";
 import { Settings } from "./topic-settings.js";
 
 const messagesIn = (partition) => (partition.high_watermark === null ? null : partition.high_watermark - partition.log_start);
+const withPriorities = (topic) => [topic.partitions, ...Object.values(topic.priority_partitions)].flat();
 const sum = (rows, of) => rows.reduce((total, row) => total + (of(row) ?? 0), 0);
 const isKnown = (partitions) => partitions.every((partition) => messagesIn(partition) !== null);
 const totalOf = (partitions, of, format) => atLeast({ complete: isKnown(partitions) }, sum(partitions, of), format);
@@ -78,7 +79,7 @@ function usersOf(groups, queues) {
 
 // Counts anew, since the numbers on the page may be old.
 async function askToDelete(name, signal) {
-  const { partitions } = await api("GET", url`/v1/topics/${name}`, { signal });
+  const partitions = withPriorities(await api("GET", url`/v1/topics/${name}`, { signal }));
   const messages = `${isKnown(partitions) ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
   const list = (items, query) => wholeList(`/v1/summaries/${items}`, items, query, signal);
   const lists = await Promise.all([list("topics", { all: true }), list("groups", { topic: name }), list("queues", { topic: name })]);
@@ -116,8 +117,8 @@ export function Topic({ topic: name }) {
     <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
       <${Loaded} of=${result}>${(topic) => html`
         <${Stats} items=${[
-          { label: "Messages", value: totalOf(topic.partitions, messagesIn), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
-          { label: "Size", value: sizeOf(topic.partitions) },
+          { label: "Messages", value: totalOf(withPriorities(topic), messagesIn), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
+          { label: "Size", value: sizeOf(withPriorities(topic)) },
           { label: "Partitions", value: count(topic.partitions.length) },
           { label: "Replicas", value: count(topic.replicas), note: `min. in-sync: ${topic.min_insync}` },
         ]} />
