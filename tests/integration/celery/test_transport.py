@@ -207,3 +207,19 @@ def test_a_durable_queue_with_auto_delete_goes_when_its_consumer_leaves_it_empty
         with connection.clone() as other:
             receive(other, queue, 1)[0].ack()
     assert f"{name}.queue-jobs" not in [each.name for each in admin.list_topics()]
+
+
+def test_the_ttl_of_a_declared_queue_becomes_its_setting(connection, admin, name):
+    for ttl_ms in (60_000, 1500):
+        Queue("brief", queue_arguments={"x-message-ttl": ttl_ms})(connection.default_channel).declare()
+        assert admin.list_queues(f"{name}.queue-brief")[0].settings.ttl == ttl_ms / 1000
+
+
+def test_a_route_by_exchange_reaches_its_queue_before_any_worker_has_started(url, admin, name):
+    with Celery("media", broker=url, set_as_current=False) as app:
+        app.conf.task_queues = [Queue("celery"), Queue("videos", Exchange("media"), routing_key="video")]
+        app.conf.task_routes = {"compress": {"exchange": "media", "routing_key": "video"}}
+        app.send_task("compress")
+        with pytest.raises(InvalidConfig):
+            app.send_task("other", exchange="media", routing_key="typo")
+    block_until(lambda: admin.describe_queue(f"{name}.queue-videos", name).ready == 1)

@@ -66,6 +66,17 @@ def declare(session: CelerySession, queue: str) -> int:
     return 0
 
 
+def set_ttl(session: CelerySession, queue: str, ttl_ms: int) -> None:
+    """Apply a queue's `x-message-ttl`. Raises Forbidden if we may see that it differs, but not change it."""
+    ttl = max(1, ttl_ms) / 1000
+    admin, topic, group = session.client.admin, session.address.queue_topic(queue), session.address.namespace
+    found = []  # a client that only sends sees no queue, and leaves this to the workers
+    with suppress(Forbidden, UnknownTopic):
+        found = admin.list_queues(topic)
+    if any(each.group == group and each.settings.ttl != ttl for each in found):
+        admin.alter_queue(topic, group, ttl=ttl)
+
+
 def _create(session: CelerySession, queue: str) -> None:
     admin = session.client.admin
     topic = session.address.queue_topic(queue)

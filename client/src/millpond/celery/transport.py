@@ -99,6 +99,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         """The queues to delete at closing, if they are unused and empty: those with `auto_delete` that this
         channel has consumed from, except queues for tasks; and the worker's own queue of `worker_direct`.
         """
+        self._prepared_exchanges: set[str] = set()
         self._follows_fanout = False
         """Whether a fanout exchange was declared last. kombu declares a queue right after its exchange."""
         self._subscriptions: dict[str, _Subscription] = {}
@@ -160,6 +161,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         else:
             if not (is_passing and follows_fanout):  # otherwise its binding makes it temporary
                 ready = queues.declare(session, queue)
+                if (ttl_ms := (options.get("arguments") or {}).get("x-message-ttl")) is not None:
+                    queues.set_ttl(session, queue, int(ttl_ms))
             self._declared[queue] = is_passing
         return queue_declare_ok_t(queue, ready, 0)
 
@@ -242,10 +245,22 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             if not exchange and routing_key in self._declared:
                 queues.send(self._session, routing_key, message)
             else:
-                exchanges.publish(self._session, exchange or DEFAULT, routing_key or "", message)
+                self._publish(exchange or DEFAULT, routing_key or "", message)
         except RecordTooLarge as error:
             # For an EncodeError, Celery fails the task that was sending this successor.
             raise EncodeError(str(error)) from error
+
+    def _publish(self, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
+        """Celery declares no queue for a route that names only an exchange. So that no worker has to start
+        first, declare that exchange's queues of `task_queues` before this channel's first task to it.
+        """
+        if exchange != DEFAULT and exchange not in self._prepared_exchanges and queues.is_task(message):
+            for queue in _task_queues():
+                if any(it.exchange and it.exchange.name == exchange for it in (queue, *queue.bindings)):
+                    with suppress(Forbidden):  # a client that only sends leaves it to the workers
+                        queue(self).declare()
+            self._prepared_exchanges.add(exchange)
+        exchanges.publish(self._session, exchange, routing_key, message)
 
     # --- receiving --------------------------------------------------------------------------------------
 
@@ -483,9 +498,16 @@ def _has_tasks(queue: str) -> bool:
     """Whether a Celery app of this process uses the queue for tasks. As on Redis, such a queue is shared and
     is never temporary.
     """
+    return any(each.name == queue for each in _task_queues())
+
+
+def _task_queues() -> list[Queue]:
+    """Return the queues that the Celery apps of this process use for tasks."""
     # Use only what the apps have computed already: asking them would freeze their settings too early.
     used = [vars(app).get("amqp") for app in list(_private_parts.active_apps())]
-    return any(queue in vars(amqp).get("queues", ()) for amqp in used if amqp is not None)
+    return [
+        queue for amqp in used if amqp is not None for queue in list(vars(amqp).get("queues", {}).values())
+    ]
 
 
 def _address_of(client: Any) -> Address:
