@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.tasks._rules.gathering import Gathering, Halving
+from millpond.tasks._working import bulk as lanes
 from tests.sim import bulk
 
 SEEDS = range(60)
@@ -12,6 +13,7 @@ _add = Gathering.add
 
 PLANTED = {
     "a failure reaches all jobs": (Halving, "settle", lambda _, jobs, end: [(job, end) for job in jobs]),
+    "a job without retries is halved": (lanes, "_may_repeat", lambda _: True),
     "a suspect shares a call": (Gathering, "add_alone", lambda self, job, now: _add(self, job, "a", now)),
     "keys are mixed": (Gathering, "add", lambda self, job, _key, now: _add(self, job, "", now)),
 }

@@ -47,6 +47,7 @@ class Item:
     is_suspect: bool = False
     is_cancelled: bool = False
     has_retry: bool = False
+    may_repeat: bool = True
     calls: int = 0
 
 
@@ -85,6 +86,7 @@ class World:
             item = Item(str(number), self.random.choice("aab"), kind, self.random.random() < 0.03)
             item.is_suspect = self.random.random() < 0.03
             item.has_retry = number % 3 == 0
+            item.may_repeat = item.has_retry or number % 5 != 0
             self.items[item.id] = item
             handlers.append(loop.create_task(self.handle(lane, item)))
             if self.random.random() < 0.15:
@@ -117,7 +119,9 @@ class World:
             await asyncio.sleep(self.random.choice([0, 0.01]))
             if item.kind == "is over":
                 return
-            call = TaskCall(item.id, task.name, "default", Raw(b"{}"), 0, 0)
+            call = TaskCall(
+                item.id, task.name, "default", Raw(b"{}"), 0, 0, retries=None if item.may_repeat else ()
+            )
             job = Current(self.app, call, 1, not item.has_retry, lease=None, report=print)
             outcome = await lane.outcome_of(seat, job, runs_alone=item.runs_alone)
         except asyncio.CancelledError:
@@ -125,6 +129,10 @@ class World:
             return
         finally:
             lane.leave(seat)
+        if not item.may_repeat:
+            assert item.calls == 1, f"{item} has no retries"
+            if outcome.kind == "error":  # it shares the failure of its call
+                return
         if item.has_retry and outcome.kind == "error" and OUTCOMES[item.kind] != "error":
             assert self.lone_failures >= 3, f"{item} counts an attempt without an outage"
             return

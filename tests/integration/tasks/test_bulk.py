@@ -47,7 +47,7 @@ def ends_of(jobs):
 def test_jobs_share_a_call_and_only_the_bad_ones_fail(world):
     calls = []
 
-    @world.app.bulk_task(size=8, wait=NEVER, retries=0)
+    @world.app.bulk_task(size=8, wait=NEVER, fail_on=(OSError, KeyError))
     def double(numbers: list[int]) -> list[int | Exception]:
         calls.append(len(numbers))
         if 5 in numbers:
@@ -91,21 +91,41 @@ def test_a_limit_counts_jobs_and_a_parent_gets_its_childrens_results(world):
 
 
 def test_a_call_past_its_time_limit_is_halved(world):
-    @world.app.bulk_task(size=2, wait=NEVER, retries=0, time_limit=0.3)
+    @world.app.bulk_task(size=2, wait=NEVER, retries=[NEVER], time_limit=0.3)
     async def nap(times: list[int]) -> list[int]:
         await asyncio.sleep(max(times))
         return times
 
     jobs = enqueue_all(nap, [0, NEVER])
     world.start()
-    assert ends_of(jobs) == [0, "TimeoutError"]
+    assert jobs[0].result(WAIT_SECONDS) == 0
+    world.until(lambda: jobs[1].info().errors)
+    assert [error.type for error in jobs[1].info().errors] == ["TimeoutError"]
+
+
+def test_without_retries_a_failed_call_fails_its_jobs_and_repeats_no_item(world):
+    calls = []
+
+    @world.app.bulk_task(size=4, wait=NEVER, retries=0)
+    def mail(numbers: list[int]) -> None:
+        calls.append(sorted(numbers))
+        raise OSError
+
+    jobs = enqueue_all(mail, range(4))
+    world.start()
+    assert (ends_of(jobs), calls) == (["OSError"] * 4, [[0, 1, 2, 3]])
 
 
 def test_an_item_that_crashes_a_process_fails_only_its_job(real, monkeypatch):
-    lengths = bodies.in_pool(real.app, bodies.lengths, monkeypatch, size=3, wait=NEVER, retries=0)
+    lengths = bodies.in_pool(real.app, bodies.lengths, monkeypatch, size=3, wait=NEVER, retries=[NEVER])
     jobs = enqueue_all(lengths, ["crash", "error", "good"])
     real.start(processes=1)
-    assert ends_of(jobs) == ["ChildProcessError", "KeyError", 4]
+    assert ends_of(jobs[2:]) == [4]
+    block_until(lambda: all(job.info().errors for job in jobs[:2]))
+    assert [[it.type for it in job.info().errors] for job in jobs[:2]] == [
+        ["ChildProcessError"],
+        ["KeyError"],
+    ]
 
 
 def test_cancelling_one_job_does_not_stop_the_call(real):
@@ -170,10 +190,11 @@ def test_a_backlog_of_plain_jobs_stays_in_the_queue_of_a_bulk_task(real):
     assert ends_of(jobs) == list(range(20))
 
 
-def test_a_call_that_outlasts_the_grace_period_is_stopped_and_counts_no_attempt(real):
+@pytest.mark.parametrize(("retries", "ends"), [(1, [1, 2]), (0, ["WorkerLost"] * 2)])
+def test_a_call_that_outlasts_the_grace_period_is_repeated_only_with_retries(real, retries, ends):
     calls = []
 
-    @real.app.bulk_task(size=2, wait=NEVER, retries=0)
+    @real.app.bulk_task(size=2, wait=NEVER, retries=retries)
     async def first_hangs(numbers: list[int]) -> list[int]:
         calls.append(numbers)
         if len(calls) == 1:
@@ -186,7 +207,7 @@ def test_a_call_that_outlasts_the_grace_period_is_stopped_and_counts_no_attempt(
     worker.stop()
     worker.block_until_drained()
     real.start()
-    assert ends_of(jobs) == [1, 2]
+    assert ends_of(jobs) == ends
 
 
 def test_the_halves_of_a_late_call_wait_until_its_thread_has_ended(real):

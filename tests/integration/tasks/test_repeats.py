@@ -1,104 +1,106 @@
-"""Calls that meet another job with their id or key."""
+"""Jobs run as often as they were asked to (rules J26 and J27)."""
 
-from __future__ import annotations
+import asyncio
+import threading
 
 import pytest
 
-from millpond.errors import InvalidRequest
-from millpond.tasks import Prepared, current
+from millpond.cli.app_status import status_of
+from millpond.tasks import App, JobFailed, current
+from millpond.tasks._rules.skips import count_skip, read_skips
+from tests.integration.tasks.conftest import working
+from tests.support.waiting import WAIT_SECONDS, block_until
 
 
-def test_a_stored_call_with_the_id_of_a_waiting_job_replaces_nothing(world):
-    ran = []
-    task = world.app.task(lambda number: ran.append(number) or number)
-    job = task.enqueue(1)
-    stored = bytes(task.using(id=job.id).prepare(2))
-    with pytest.raises(InvalidRequest):
-        world.app.send(Prepared.from_bytes(stored))
-    world.start()
-    assert job.result(30) == 1
-    with pytest.raises(InvalidRequest):
-        world.app.send(Prepared.from_bytes(stored))
-    assert ran == [1]
+@pytest.mark.parametrize("place", ["coroutine", "step", "thread", "thread with a key"])
+def test_a_stop_fails_a_running_job_without_retries(real, place):
+    calls, may_end = [], threading.Event()
+
+    async def coroutine() -> None:
+        calls.append(1)
+        await asyncio.Event().wait()
+
+    async def step() -> None:
+        await current().astep("send", coroutine)
+
+    def thread() -> None:
+        calls.append(1)
+        may_end.wait(WAIT_SECONDS)
+
+    function = {"coroutine": coroutine, "step": step}.get(place, thread)
+    job = real.app.task(retries=0, unique="key" in place)(function).enqueue()
+    with working(real.app, grace=0):
+        block_until(lambda: calls)
+    may_end.set()
+    real.start()
+    with pytest.raises(JobFailed):
+        job.result(WAIT_SECONDS)
+    assert ([error.type for error in job.info().errors], calls) == (["WorkerLost"], [1])
 
 
-def indexer(world, by, while_running):
-    """Return a function that edits a document, and the versions that were indexed."""
-    ran = []
+def test_a_workflow_without_retries_resumes_if_it_is_stopped_between_steps(real):
+    steps, passes = [], []
 
-    @world.app.task(unique="{document}" if by == "unique" else False)
-    def index(document: int, version: int) -> int:
-        if version == 1:
-            while_running()
-        ran.append(version)
-        return version
+    @real.app.task(retries=0)
+    async def flow() -> None:
+        await current().astep("first", lambda: steps.append("first"))
+        passes.append(1)
+        if len(passes) == 1:
+            await asyncio.Event().wait()
+        await current().astep("second", lambda: steps.append("second"))
 
-    bound = index.using(debounce=0.05, id=None if by == "unique" else "index-7")
-    if by == "stored":
-        return lambda version: world.app.send(bound.prepare(7, version)), ran
-    return lambda version: bound.enqueue(7, version), ran
-
-
-@pytest.mark.parametrize("by", ["id", "unique", "stored"])
-def test_edits_that_come_while_the_job_runs_make_it_run_once_more(world, by):
-    later = []
-    edit, ran = indexer(world, by, lambda: later.extend([edit(version) for version in (2, 3, 4)]))
-    edit(1)
-    world.start()
-    world.until(lambda: later)
-    assert [job.result(30) for job in later] == [4, 4, 4]
-    assert ran == [1, 4]
+    job = flow.enqueue()
+    with working(real.app, grace=0):
+        block_until(lambda: passes)
+    real.start()
+    job.result(WAIT_SECONDS)
+    assert steps == ["first", "second"]
 
 
-@pytest.mark.parametrize("world", ["memory"], indirect=True)
-@pytest.mark.parametrize("by", ["id", "unique"])
-def test_a_waiting_edit_is_cancelled_with_its_job(world, by):
-    edit, ran = indexer(world, by, lambda: (edit(2), world.app.job(current().id).cancel()))
-    edit(1)
-    for _ in range(3):
-        world.memory.advance(60)
-        world.memory.drain()
-    assert ran == [1]
+@pytest.mark.parametrize("is_dynamic", [False, True])
+@pytest.mark.parametrize(("options", "overlaps"), [({}, False), ({"overlap": "allow"}, True)])
+def test_runs_take_turns_by_default_and_a_retry_holds_up_none(real, is_dynamic, options, overlaps):
+    events, may_end = [], threading.Event()
+
+    def remind() -> None:
+        events.append("start")
+        is_first = len(events) == 1
+        may_end.wait(WAIT_SECONDS)
+        events.append("end")
+        if is_first:
+            raise OSError
+
+    times = {"every": 1, **options}
+    task = real.app.task(retries=[3600], **({} if is_dynamic else times))(remind)
+    if is_dynamic:
+        real.app.schedules.set("reminders", task.prepare(), **times)
+    real.start(concurrency=4)
+    block_until(lambda: len(events) > 1 if overlaps else events and len(real.app.jobs()) >= 3)
+    may_end.set()
+    block_until(lambda: len(events) >= 6)
+    assert (events[:6] != ["start", "end"] * 3) == overlaps
 
 
-@pytest.mark.parametrize("world", ["memory"], indirect=True)
-def test_only_its_own_handles_cancel_an_edit(world):
-    later = []
-    edit, ran = indexer(world, "unique", lambda: later.append((edit(2), ended.cancel())[0]))
-    (ended := edit(0)).result()
-    edit(1).result()
-    assert later[0].result() == later[0].info().result == 2
-    assert ran == [0, 1, 2]
+def test_skipped_runs_are_logged_counted_and_shown(real, caplog):
+    @real.app.task(name="nightly", every=1, overlap="skip")
+    def nightly() -> None:
+        current().sleep("long", 3600)
+
+    worker = real.start()
+    block_until(lambda: worker.metrics.tasks["nightly"].skipped >= 2)
+    status = asyncio.run(real.app.call_admin(lambda calls: status_of(real.app.name, calls)))
+    (unfinished,) = real.app.jobs()
+    assert status.skipped["nightly"] >= 2
+    assert (status.periodic[0].last.state, status.periodic[0].last.id) == ("skipped", unfinished.id)
+    assert any(record.levelname == "WARNING" and "nightly" in record.args for record in caplog.records)
 
 
-@pytest.mark.parametrize("world", ["memory"], indirect=True)
-def test_an_edit_that_commits_after_a_later_one_has_run_repeats_that_one_once(world):
-    ran = []
-    index = world.app.task(lambda version: ran.append(version) or version).using(id="index", debounce=1)
-    slow = index.prepare(1)
-    world.memory.advance(1)
-    world.app.send(index.prepare(2)).result()
-    for _ in range(2):
-        assert world.app.send(slow).result() == 2
-    assert ran == [2, 2]
-
-
-def test_an_edit_replaces_a_job_that_waits_for_its_retry(world):
-    invert = world.app.task(retries=[86_400])(lambda number: 1 / number)
-    world.start()
-    world.until_state(invert.using(id="a").enqueue(0), "retrying")
-    job = invert.using(id="a", debounce=0.05).enqueue(2)
-    assert (job.result(30), job.info().arguments) == (0.5, {"number": 2})
-
-
-def test_sending_a_stored_job_removes_repeats(world):
-    app = world.app
-    prepared = app.task(lambda number: number).prepare(1)
-
-    def is_new(*, removes_repeats):
-        (job,) = app.session.call(app.sending([prepared], is_stored=removes_repeats))
-        return job.is_new
-
-    assert is_new(removes_repeats=True)
-    assert not is_new(removes_repeats=True)
-    assert is_new(removes_repeats=False)
+def test_each_skipped_run_counts_once(millpond_tasks):
+    app = App("shop")
+    task = app.task(name="nightly", every=60, overlap="skip")(lambda: None)
+    millpond_tasks.advance(minutes=5)
+    assert len(app.jobs()) == 1
+    call = task.prepare().call
+    assert [app.session.call(lambda jobs: count_skip(jobs.port, call)) for _ in range(2)] == [True, False]
+    assert app.session.call(lambda jobs: read_skips(jobs.port, ["nightly"]))["nightly"].count == 5
+    app.tasks.clear()

@@ -123,7 +123,7 @@ def test_of_many_callers_one_makes_the_unique_job(real):
 def test_a_worker_that_stops_gives_its_jobs_back(real):
     attempts = []
 
-    @real.app.task(retries=0)
+    @real.app.task(retries=1)
     async def wait_once() -> None:
         attempts.append(current().attempt)
         if len(attempts) == 1:

@@ -25,6 +25,7 @@ LIMITS = "limits hold"
 UNIQUE = "uniqueness holds"
 THEN = "then is enqueued once"
 RUNS = "no planned run is missed"
+TURNS = "the runs of a schedule take turns"
 REMOVED = "a removed schedule stops"
 REUSED = "an id that is reused with other arguments is rejected"
 IDS = "an id is rejected exactly if it belongs to another task"
@@ -167,6 +168,9 @@ class Judge:
                 call.id,
                 "runs from two messages",
             )
+        if schedule := getattr(call, "schedule", ""):  # earlier workers lack the field
+            running = [getattr(it, "schedule", "") for it, _, lease in self._bodies if lease.is_valid]
+            require(schedule not in running, TURNS, call.id)
         beside = [it for it, key, lease in self._bodies if lease.is_valid and key == arguments.get("key")]
         if call.task in ("limited", "renamed"):
             require(sum(it.task in ("limited", "renamed") for it in beside) < LIMIT, LIMITS, call.id)

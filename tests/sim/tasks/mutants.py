@@ -21,7 +21,7 @@ from millpond._jobs.owner import (
 )
 from millpond._jobs.owner.channels import Channels
 from millpond._jobs.owner.steps import Steps
-from millpond.tasks import Task
+from millpond.tasks import Task, handling
 from millpond.tasks._rules import children, deadlocks, schedules, schemas, ticks
 from millpond.tasks._rules import output_reading as reading
 from millpond.tasks._rules.attempts import Attempts
@@ -83,6 +83,9 @@ MUTANTS = {
         judge.THEN, batches.hold, "group.counted == group.size", "group.counted >= group.size - 1"
     ),
     "no run is made up": Mutant(judge.RUNS, ticks.make_up, "in runs:", "in ():"),
+    "runs that have piled up start together": Mutant(
+        judge.TURNS, handling._slot_of_run, "KeyLimit(1,", "KeyLimit(9,"
+    ),
     "a forsaken tick stays": Mutant(judge.REMOVED, schedules.run_schedule, "if not is_named:", "if False:"),
     "only the newest release's types count": Mutant(
         judge.TYPES, schemas.with_earlier_schemas, "task.schemas + others", "task.schemas"

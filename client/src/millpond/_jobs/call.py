@@ -186,6 +186,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """For a child: the `order` of each job that waits for it, directly or not, with the nearest such job."""
     follows: str = ""
     """An earlier job with the same unique key. This job waits while that one undoes steps (rule J5)."""
+    schedule: str = ""
+    """For a periodic run that takes turns with others: the name of its schedule (rule J27)."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.
@@ -263,7 +265,8 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
 
     The fields correspond to the options of `App.task`. `every` and `keep` are in seconds. `unique` is a key
     template, or `"*"` if all arguments are compared. `rate` is that of the whole task: a rate by key is part
-    of `limit`, which workers do not declare.
+    of `limit`, which workers do not declare. Nor do they declare `overlap="wait"`, which is shown as
+    `"allow"`.
     """
 
     name: str

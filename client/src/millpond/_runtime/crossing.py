@@ -48,15 +48,16 @@ class Crossing:
         self._ended: dict[asyncio.AbstractEventLoop, list[_CrossingCall]] = {}
         """The calls that have ended in this turn, by the loops of their callers."""
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the other loop, and return its result. Cancelling this call cancels the
-        coroutine.
+    async def run(self, work: Coroutine[Any, Any, T], before_cancel: Callable[[], object] = bool) -> T:
+        """Run a coroutine on the other loop, and return its result. Cancelling this call calls
+        `before_cancel`, and then cancels the coroutine.
         """
         call = _CrossingCall(work)
         self._hand_to_loop(self._begin, call)
         try:
             result: T = await call.future
         except asyncio.CancelledError:
+            before_cancel()
             with suppress(ClientClosed):
                 self._hand_to_loop(_cancel, call)
             raise

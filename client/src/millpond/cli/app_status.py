@@ -6,13 +6,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import Final, Literal
 
 from millpond._jobs.call import TaskInfo
 from millpond._jobs.status import time_of
 from millpond.cli.job_text import last_error, time_text
 from millpond.cli.output import print_table, printable
 from millpond.tasks import STATES, AppQueue, JobInfo, State, TaskAdmin
+from millpond.tasks._rules.skips import read_skips
 from millpond.tasks._rules.ticks import next_run, times_of
 from millpond.tasks.admin import JobCalls
 from millpond.wire.as_dict import AsDict
@@ -46,10 +47,13 @@ class WorkerStatus:
 
 @dataclass(frozen=True)
 class Run:
-    """A job of a periodic task. `at` is when it has ended, or else last failed, or else was enqueued."""
+    """A job of a periodic task. `at` is when it has ended, or else last failed, or else was enqueued.
+
+    If a later run was skipped, `state` says so, and `at` is when that run was due.
+    """
 
     id: str
-    state: State
+    state: State | Literal["skipped"]
     at: datetime
     error: str
 
@@ -68,12 +72,13 @@ class PeriodicStatus:
 
 @dataclass(frozen=True)
 class AppStatus(AsDict):
-    """`workers` is None if the backend does not list them."""
+    """`workers` is None if the backend does not list them. `skipped` counts periodic runs by task."""
 
     app: str
     queues: list[QueueStatus]
     workers: list[WorkerStatus] | None
     periodic: list[PeriodicStatus]
+    skipped: dict[str, int]
 
 
 async def status_of(app: str, tasks: JobCalls) -> AppStatus:
@@ -85,15 +90,19 @@ async def status_of(app: str, tasks: JobCalls) -> AppStatus:
         counts, is_exact = await tasks.counts_within(COUNTED_MAX, queue=queue.name)
         workers = None if queue.workers is None else len(queue.workers)
         counted[queue.name] = QueueStatus(queue.name, counts, is_exact, queue.is_paused, workers)
+    skips = await read_skips(tasks._jobs.port, [task.name for task in declared])  # noqa: SLF001 - it is not for programs
     periodic = []
     for task in sorted(declared, key=lambda task: task.name):
         if (when := times_of(task)) is not None:
             has_backlog = task.queue in counted and not counted[task.queue].is_exact
             next_at = time_of(next_run(when, round(1000 * time.time())))
-            last = await _last_run(tasks, task, has_backlog=has_backlog)
+            skipped_at = time_of(skips[task.name].due_ms) if task.name in skips else None
+            last = await _last_run(tasks, task, skipped_at, has_backlog=has_backlog)
             periodic.append(PeriodicStatus(task.name, task.cron, task.every, task.timezone, next_at, last))
     listed = _workers_of(queues) if isinstance(tasks, TaskAdmin) else None
-    return AppStatus(app, list(counted.values()), listed, periodic)
+    return AppStatus(
+        app, list(counted.values()), listed, periodic, {task: each.count for task, each in skips.items()}
+    )
 
 
 def _workers_of(queues: Sequence[AppQueue]) -> list[WorkerStatus]:
@@ -111,7 +120,9 @@ def _workers_of(queues: Sequence[AppQueue]) -> list[WorkerStatus]:
     return [found[name] for name in sorted(found)]
 
 
-async def _last_run(tasks: JobCalls, task: TaskInfo, *, has_backlog: bool) -> Run | None:
+async def _last_run(
+    tasks: JobCalls, task: TaskInfo, skipped_at: datetime | None, *, has_backlog: bool
+) -> Run | None:
     """Return the newest job that has ended or has failed an attempt, or else the newest. To find unfinished
     jobs takes reading the whole queue, so they are left out if that has a backlog.
     """
@@ -121,6 +132,9 @@ async def _last_run(tasks: JobCalls, task: TaskInfo, *, has_backlog: bool) -> Ru
         jobs += await tasks.jobs(task=task.name, queue=task.queue, state=state, limit=RUNS_READ)
     if not jobs:
         return None
+    newest = max(jobs, key=lambda job: job.enqueued_at)
+    if skipped_at is not None and newest.enqueued_at < skipped_at:  # that job has caused the skip
+        return Run(newest.id, "skipped", skipped_at, last_error(newest))
     job = max(jobs, key=lambda job: (job.is_final or bool(job.errors), job.enqueued_at))
     at = job.finished_at or (job.errors[-1].at if job.errors else job.enqueued_at)
     return Run(job.id, job.state, at, last_error(job))
@@ -155,6 +169,8 @@ def print_status(status: AppStatus) -> None:
     if status.periodic:
         print()
         print_table("PERIODIC WHEN NEXT LAST AT JOB ERROR".split(), [_row_of(it) for it in status.periodic])
+    for task, count in sorted(status.skipped.items()):
+        print(f"skipped runs of {printable(task)}: {count:,}")
 
 
 def _row_of(task: PeriodicStatus) -> list[str | None]:

@@ -36,6 +36,14 @@ def _uses_django() -> bool:
     return conf is not None and "django.db" in sys.modules and conf.settings.configured
 
 
+def is_in_django_tests() -> bool:
+    """Whether a test runner has set up Django's test environment. Raises InvalidConfig."""
+    utils = sys.modules.get("django.test.utils")
+    if not hasattr(utils, "teardown_test_environment"):  # it is not imported, or only in part
+        return False
+    return hasattr(_private_part(utils, "_TestState", "Django"), "saved_data")
+
+
 def django_transactions() -> list[str]:
     """Return the aliases of the databases in which this thread has a transaction open. The one that Django's
     `TestCase` opens around each test does not count.
@@ -52,6 +60,11 @@ def _is_of_test_case(atomic_block: object) -> bool:
 
 def is_in_test_case(connection: Any) -> bool:
     return any(map(_is_of_test_case, connection.atomic_blocks))
+
+
+def depth_of_transaction(connection: Any) -> int:
+    """Return how many `atomic` blocks of a `TestCase` surround the program's own transaction."""
+    return sum(map(_is_of_test_case, connection.atomic_blocks))
 
 
 def is_in_transaction(connection: Any) -> bool:

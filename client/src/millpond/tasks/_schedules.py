@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from millpond.tasks._rules.schedules import ScheduleInfo, set_schedule
 from millpond.tasks.admin import JobCalls
-from millpond.tasks.options import ScheduleOptions, schedule_of
+from millpond.tasks.options import ScheduleOptions, in_zone, schedule_of
 from millpond.tasks.session import Work
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import InvalidConfig
@@ -42,9 +42,8 @@ class Schedules:
                 `using`.
             cron: A five-field cron expression.
             every: The interval between runs, in seconds or as a `timedelta`. The minimum is one second.
-            timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
-            overlap: `"skip"` skips a run that is due while the previous one is unfinished. Defaults to
-                `"allow"`.
+            timezone: The time zone for `cron`, as a name or a `ZoneInfo`. The default is as for `App.task`.
+            overlap: `"wait"` (the default), `"skip"` or `"allow"`, as for `App.task`.
 
         Returns:
             The stored schedule, with the time of its next run.
@@ -67,9 +66,8 @@ class Schedules:
                 `using`.
             cron: A five-field cron expression.
             every: The interval between runs, in seconds or as a `timedelta`. The minimum is one second.
-            timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
-            overlap: `"skip"` skips a run that is due while the previous one is unfinished. Defaults to
-                `"allow"`.
+            timezone: The time zone for `cron`, as a name or a `ZoneInfo`. The default is as for `App.task`.
+            overlap: `"wait"` (the default), `"skip"` or `"allow"`, as for `App.task`.
 
         Returns:
             The stored schedule, with the time of its next run.
@@ -89,7 +87,7 @@ class Schedules:
             )
         if job.is_named or job.call.due_ms is not None:
             raise InvalidConfig(key="using", reason="id=, delay=, at= and debounce= are for single jobs")
-        schedule = schedule_of(job.call, times)
+        schedule = schedule_of(job.call, in_zone(times, self._app._timezone))  # noqa: SLF001 - it is not for programs
         task = self._app.find_info(job.call.task)
         if task is not None:
             # Store only what `using` has changed, so that runs follow the task's own options.

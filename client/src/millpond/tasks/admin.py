@@ -562,8 +562,7 @@ class JobCalls:
             cron: A five-field cron expression.
             every: The interval between runs, in seconds or as a `timedelta`. The minimum is one second.
             timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
-            overlap: `"skip"` skips a run that is due while the previous one is unfinished. Defaults to
-                `"allow"`.
+            overlap: `"wait"` (the default), `"skip"` or `"allow"`, as for `App.task`.
 
         Returns:
             The stored schedule, with the time of its next run.

@@ -175,6 +175,8 @@ class App:
         """The app's tasks, by name."""
         self.lifespans: list[Callable[..., Any]] = []
         self.arounds: list[Callable[..., Any]] = []
+        self._timezone = "UTC"
+        """The time zone of a `cron` that names none."""
         self._only_works = False
         """Whether this process is a worker and nothing else. All that it enqueues is then a follow-up."""
         self._step_hooks: list[Callable[[], AbstractContextManager[object]]] = []
@@ -235,6 +237,8 @@ class App:
     def session(self) -> AppSession:
         if sessions.in_tests is not None:
             return sessions.in_tests(self)
+        if sessions.of_adapter is not None and (session := sessions.of_adapter(self)) is not None:
+            return session
         if self._session is None:
             from millpond.tasks.backends.thread import ThreadSession  # noqa: PLC0415 - it loads asyncio
 
@@ -307,11 +311,14 @@ class App:
                 order of their enqueues, including their retries and waits. The value is the filled-in
                 template, and all tasks of the app share it.
             cron: A five-field cron expression that runs the task periodically, without arguments.
-            timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
+            timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC, and to
+                `TIME_ZONE` for the app of a Django project.
             every: An interval of at least one second at which to run the task, without arguments. It cannot
                 be combined with `cron`.
-            overlap: `"skip"` skips a periodic run that is due while the previous one is unfinished. Defaults
-                to `"allow"`.
+            overlap: What happens to a periodic run while another is in progress. With `"wait"`, the default,
+                it starts when no other is running, unless the task has a `limit` or a per-key `rate`, which
+                then decides. `"allow"` starts it immediately. `"skip"` skips it if the previous one was
+                unfinished when it was due.
 
         Returns:
             The `Task`, or a decorator that creates it if only options are given. Calling the task still runs
@@ -361,8 +368,8 @@ class App:
         Use it as `@app.bulk_task` or `@app.bulk_task(…)`. The function takes a list of items, and returns a
         list with a result or an exception for each. Callers enqueue one item and get one result.
 
-        If a call fails, its items are split in half and tried again. An item can therefore run more than
-        once, even with `retries=0`. Bulk tasks cannot use steps or be periodic.
+        If a call fails, its items are split in half and tried again. With `retries=0`, all jobs of the call
+        fail instead. Bulk tasks cannot use steps or be periodic.
 
         Durations are seconds or a `timedelta`. Key templates, such as `"{tenant}"`, name fields of the item.
 

@@ -108,6 +108,7 @@ class Current(StepCalls):
         "_report",
         "_sends",
         "_threads",
+        "_was_between_steps",
         "_was_last_attempt",
         "attempt",
         "delivery",
@@ -151,6 +152,7 @@ class Current(StepCalls):
         self._body_task: object = None
         self._outer_error: BaseException | None = None
         self._is_worker_stopping: Callable[[], bool] = bool
+        self._was_between_steps: bool | None = None
         self._threads: Executor | None = None
         self._lease = lease
         self._report = report
@@ -253,6 +255,12 @@ class Current(StepCalls):
         """
         self._is_worker_stopping = is_worker_stopping
         self._threads = threads
+
+    def _stops_between_steps(self) -> bool:
+        """Whether the body has steps, and was in none when this was first asked, before its interruption."""
+        if self._was_between_steps is None:
+            self._was_between_steps = self.stepper is not None and not self.stepper.activity.open
+        return self._was_between_steps
 
     def _begin_body(self, task: object = None) -> Stepper | None:
         """Note where the body runs: in the calling thread, and in this asyncio task if it is a coroutine.

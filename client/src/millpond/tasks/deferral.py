@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 from millpond.tasks._body_sends import UNNOTED
 from millpond.tasks._databases import blocked_thread, django_transactions
 from millpond.tasks._rules.jobs import Enqueued
-from millpond.tasks.job import job_of
+from millpond.tasks.job import Job, job_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:
@@ -38,14 +38,16 @@ class Deferred:
         self._app = app
         self.prepared = prepared
         self.jobs = [job_of(app, job.call, Enqueued(job.id, is_new=True), is_sent=False) for job in prepared]
-        for job in self.jobs:
+        for job, each in zip(self.jobs, prepared, strict=True):
             job.is_coming = is_coming
+            if has_chosen_id(each) or each.call.key:
+                job._find_is_new = partial(_find_is_new, each)  # noqa: SLF001 - it is not for programs
         self.noted = noted
         """Tells the body that has enqueued the jobs that its transaction has committed."""
 
     def note_committed(self) -> None:
         """Note that the jobs are sent, or in an outbox for good."""
-        self.noted.note(self.jobs[0].id, self.jobs[0].is_new)
+        self.noted.note(self.jobs[0].id, self.jobs[0]._is_new)  # noqa: SLF001 - it may be a guess
 
     @property
     def is_noted(self) -> bool:
@@ -53,7 +55,7 @@ class Deferred:
 
     def note_committing(self) -> None:
         """Note that the jobs' transaction is about to commit. If that fails, so does the body's attempt."""
-        self.noted.note_at_pause(self.jobs[0].id, self.jobs[0].is_new)
+        self.noted.note_at_pause(self.jobs[0].id, self.jobs[0]._is_new)  # noqa: SLF001 - it may be a guess
 
     def send(self, *, is_stored: bool = False) -> None:
         """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle then stands for that
@@ -66,12 +68,14 @@ class Deferred:
             if has_chosen_id(self.prepared[0]):  # the handles would show the other work that has this id
                 self.noted = UNNOTED
                 for job in self.jobs:
-                    job.is_new = False
+                    _set_is_new(job, is_new=False)
                     job._check_commit = partial(_reject, error.reason)  # noqa: SLF001 - for adapters
             raise
         for job, prepared, enqueued in zip(self.jobs, self.prepared, sent, strict=True):
             # A job with a generated id is this call's own, even if a relay has sent it first.
-            job.is_new = enqueued.is_new or (enqueued.id == prepared.id and not has_chosen_id(prepared))
+            _set_is_new(
+                job, is_new=enqueued.is_new or (enqueued.id == prepared.id and not has_chosen_id(prepared))
+            )
             job.id = enqueued.id
 
 
@@ -85,6 +89,17 @@ class Deferral(Protocol):
 
     async def aadd(self, jobs: Deferred) -> None:
         """The same as `add`, in a coroutine."""
+
+
+def _set_is_new(job: Job[Any], *, is_new: bool) -> None:
+    job._is_new, job._find_is_new = is_new, None  # noqa: SLF001 - it is not for programs
+
+
+def _find_is_new(call: Prepared, job: Job[Any]) -> bool:
+    """Return whether a call that this process has not sent made its job. Raises as `Job.info` does."""
+    if has_chosen_id(call):
+        _reject(f"whether job {call.id} is new is known only if this process has sent it, after the commit")
+    return job.info().id == call.id
 
 
 def _reject(reason: str) -> None:

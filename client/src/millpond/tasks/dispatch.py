@@ -137,7 +137,7 @@ class Dispatch:
         self._metrics = metrics
         self._port = jobs.port
         self._attempts = Attempts(
-            jobs,
+            Jobs(jobs.port, on_skip=metrics.count_skip),
             worker_name(),
             find=app.find_info,
             tell=lambda then: self._report_failure(*failure_of_batch(app.name, then)),
@@ -442,8 +442,20 @@ class Dispatch:
             self._unstored_starts.pop(job, None)
             self._fast_results.end()
             figures.running -= 1
+        outcome = await self._stop_body(message, task, job, outcome)
+        has_steps = outcome.has_steps or job.stepper is not None
+        return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
 
-        # The body may still run. Tell it to stop, and wait until it has, or until the worker must end.
+    async def _stop_body(
+        self, message: Message[Any, Any], task: Task[Any, Any], job: Current, outcome: AttemptOutcome | None
+    ) -> AttemptOutcome:
+        """Tell a body that may still run to stop, and wait until it has, or until the worker must end.
+        `outcome` is None if the grace period is over. Raises as `_run` does.
+        """
+        call = job.message
+        figures = self._metrics.tasks[task.name]
+        is_between_steps = job._stops_between_steps()  # noqa: SLF001 - not for users
+        is_lost = outcome is None and not (task.settings.waits_of(call) or is_between_steps)
         job.is_stopped = True
         if task.is_bulk:  # only a job's latest call can be late
             job.limit_at = (job.shared_call or job).limit_at
@@ -456,11 +468,13 @@ class Dispatch:
             outcome = body.time_limit_outcome(task, REMARK)
         elif _is_exclusive(message, call) and is_at_work(job):
             self.overruns.keep(job, message)
-            raise _StillRunning
+            if not is_lost:
+                raise _StillRunning
+        if is_lost:  # rule J26
+            outcome = AttemptOutcome("lost", error=("WorkerLost", "the worker stopped during the job", ""))
         if outcome is None:  # the worker stops, and the job goes back to its queue
             raise asyncio.CancelledError
-        has_steps = outcome.has_steps or job.stepper is not None
-        return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
+        return outcome
 
     async def _run_call(self, task: BulkTask[Any, Any], call: BulkCall) -> AttemptOutcome:
         """Run one call of a bulk task, and return its outcome when the function has really ended. Raises
@@ -504,7 +518,8 @@ class Dispatch:
             call.is_running = False
 
     def _run_on_loop(self, task: Task[Any, Any], job: Current) -> Awaitable[AttemptOutcome]:
-        return self._to_program.run(body.run_async(task, job, job.message.arguments))
+        work = body.run_async(task, job, job.message.arguments)
+        return self._to_program.run(work, job._stops_between_steps)  # noqa: SLF001 - not for users
 
     def _run_in_thread(
         self, request: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]

@@ -61,6 +61,12 @@ def _take(lease: Lease, slot: KeyLimit) -> bool:
     return slot.slots is None or lease.take_slot(slot.slots, slot.key)
 
 
+def _slot_of_run(task: Task[Any, Any], call: TaskCall) -> KeyLimit | None:
+    """Return the one slot that the periodic runs of a schedule share (rule J27)."""
+    may_overlap = not call.schedule or (call.schedule == call.task and task.settings.allows_overlap)
+    return None if may_overlap else KeyLimit(1, f"runs:{call.schedule}")
+
+
 def _take_limits(lease: Lease, task: Task[Any, Any], call: TaskCall) -> bool:
     """Take what a job needs to start. False: its message has gone back to wait. Raises InvalidArguments.
 
@@ -68,7 +74,7 @@ def _take_limits(lease: Lease, task: Task[Any, Any], call: TaskCall) -> bool:
     needs a token (rule J18). A message can wait for only one key, so all such jobs share the key of a bare
     `limit`, which is stricter than a limit by key.
     """
-    slot = task.slot_of(call)
+    slot = task.slot_of(call) or _slot_of_run(task, call)
     rate = task.settings.info.rate
     if rate is not None and call.lane == call.queue:
         first_name = (*task.info.aliases, task.name)[0]

@@ -48,7 +48,17 @@ class Job(Generic[R]):
     no longer retained. Each method has a version for coroutines with the prefix `a`, such as `aresult`.
     """
 
-    __slots__ = ("_app", "_check_commit", "_edits", "_lane", "_sent", "id", "is_coming", "is_new")
+    __slots__ = (
+        "_app",
+        "_check_commit",
+        "_edits",
+        "_find_is_new",
+        "_is_new",
+        "_lane",
+        "_sent",
+        "id",
+        "is_coming",
+    )
 
     def __init__(
         self,
@@ -75,8 +85,9 @@ class Job(Generic[R]):
         """The lane of the job's message, if that is known."""
         self.id = job
         """The job's ID. Pass it to `app.job` to get the job in any process."""
-        self.is_new = is_new
-        """Whether `enqueue` created this job, and did not match it by `id=`, `unique=` or `debounce=`."""
+        self._is_new = is_new
+        self._find_is_new: Callable[[Job[R]], bool] | None = None
+        """Set while `_is_new` is only a guess, since the call may be a duplicate and is not sent yet."""
         # Whether the job may not be sent yet, as in an outbox. `result` then also waits for that.
         self.is_coming = False
 
@@ -91,6 +102,16 @@ class Job(Generic[R]):
 
     def __hash__(self) -> int:
         return hash(self.id)
+
+    @property
+    def is_new(self) -> bool:
+        """Whether `enqueue` created this job, and did not match it by `id=`, `unique=` or `debounce=`.
+
+        For a call with one of those options in a transaction, this is known only once the job is sent. Until
+        then it raises as `info` does. If a worker sends a call with `id=` from an outbox, it always raises
+        `InvalidRequest`.
+        """
+        return self._is_new if self._find_is_new is None else self._find_is_new(self)
 
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to finish, including any retries, and return its result.
@@ -206,7 +227,7 @@ class Job(Generic[R]):
     @property
     def _is_edit(self) -> bool:
         """Whether this is a debounced call that has found another job."""
-        return bool(self._edits) and not self.is_new
+        return bool(self._edits) and not self._is_new
 
     async def _job_of_edit(self, timeout: Duration | None, jobs: Jobs, until_ms: int | None) -> str:
         """Wait for the job that runs with this debounced call's arguments. Raises OperationTimeout."""
@@ -520,7 +541,7 @@ class Batch(Generic[R]):
         lane: str | None = None,
         since_ms: int | None = None,
         record: Record | None = None,
-        is_new: bool = False,
+        is_new: bool | None = False,
     ) -> None:
         self._record = record
         if record is not None:
@@ -531,8 +552,8 @@ class Batch(Generic[R]):
             batch_id = ""
         self.id = batch_id
         """The batch's ID. Pass it to `app.batch` to get the batch in any process."""
-        self.is_new = is_new
-        """Whether `enqueue_many` created this batch, and did not match an existing one by `id=`."""
+        self._is_new = is_new
+        """None if the batch has a chosen id and waits for a commit."""
         self._since_ms = since_ms
         self._app = app
         self._collects = collects
@@ -541,6 +562,14 @@ class Batch(Generic[R]):
         """The batch's jobs, in the order in which their arguments were passed."""
         self.then = then
         """The callback job, or `None`. It is `scheduled` until the batch's jobs have finished."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether `enqueue_many` created this batch, and did not match an existing one by `id=`.
+
+        In a transaction, it raises as `Job.is_new` does.
+        """
+        return any(job.is_new for job in self.jobs) if self._is_new is None else self._is_new
 
     def __repr__(self) -> str:
         then = "" if self.then is None else f", then {self.then.id}"
@@ -668,11 +697,16 @@ class Batch(Generic[R]):
 
 
 def batch_of(
-    app: App, record: Record, jobs: Sequence[Job[R]], then: Job[Any] | None = None, *, is_new: bool = False
+    app: App,
+    record: Record,
+    jobs: Sequence[Job[R]],
+    then: Job[Any] | None = None,
+    *,
+    is_new: bool | None = False,
 ) -> Batch[R]:
     """Return the handle of a batch with these jobs."""
     if then is None and record.has_then:
-        then = Job(app, record.id, record.lane, is_new=is_new)
+        then = Job(app, record.id, record.lane, is_new=is_new is not False)
     return Batch(app, jobs, then, collects=record.collects, lane=record.lane, record=record, is_new=is_new)
 
 

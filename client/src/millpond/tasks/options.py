@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from datetime import tzinfo
-from typing import Any, Final, Literal, NamedTuple, TypedDict
+from typing import Any, Final, Literal, NamedTuple, TypedDict, TypeVar, cast
 
 from millpond._core.schedule_times import when_of
 from millpond._jobs.call import (
@@ -42,7 +42,10 @@ class ScheduleOptions(TypedDict, total=False):
     cron: str
     every: Duration
     timezone: str | tzinfo
-    overlap: Literal["allow", "skip"]
+    overlap: Literal["wait", "allow", "skip"]
+
+
+TimedOptions = TypeVar("TimedOptions", bound=ScheduleOptions)
 
 
 class _CommonOptions(TypedDict, total=False):
@@ -110,6 +113,8 @@ class Settings(NamedTuple):
     """Whether the messages that a finished job has not read are only logged."""
     runs_again: bool = False
     """Whether a run that has taken a message, and leaves others unread, is followed by another."""
+    allows_overlap: bool = False
+    """Whether the task's own periodic runs start without waiting for each other."""
 
     @property
     def has_lock(self) -> bool:
@@ -154,6 +159,7 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
         is_graceful=bool(graceful),
         drops_unread=on_unread == "warn",
         runs_again=on_unread == "run_again",
+        allows_overlap=options.get("overlap") == "allow",
     )
 
 
@@ -212,7 +218,7 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
         cron=cron,
         every=every,
         timezone=timezone,
-        overlap=options.get("overlap", "allow"),
+        overlap="skip" if options.get("overlap") == "skip" else "allow",
     )
 
 
@@ -237,7 +243,15 @@ def schedule_of(call: TaskCall, options: ScheduleOptions) -> Schedule:
     check_options("a schedule", options, ScheduleOptions.__annotations__)
     if options.get("cron") is None and options.get("every") is None:
         raise InvalidConfig(key="cron", reason="a schedule needs cron= or every=")
-    return Schedule(call, _times_of(options), options.get("overlap") == "skip")
+    overlap = options.get("overlap")
+    return Schedule(call, _times_of(options), overlap == "skip", allows_overlap=overlap == "allow")
+
+
+def in_zone(options: TimedOptions, timezone: str) -> TimedOptions:
+    """Give a `cron` that names no time zone that of its app."""
+    if options.get("cron") is None:
+        return options
+    return cast("TimedOptions", {"timezone": timezone, **options})
 
 
 def _times_of(options: ScheduleOptions) -> Repeated:
@@ -245,9 +259,9 @@ def _times_of(options: ScheduleOptions) -> Repeated:
     every = options.get("every")
     if cron is not None and every is not None:
         raise InvalidConfig(key="every", reason="cannot be combined with cron=")
-    overlap = options.get("overlap", "allow")
-    if overlap not in ("allow", "skip"):
-        raise InvalidConfig(key="overlap", reason=f"{overlap!r} is not 'allow' or 'skip'")
+    overlap = options.get("overlap", "wait")
+    if overlap not in ("wait", "allow", "skip"):
+        raise InvalidConfig(key="overlap", reason=f"{overlap!r} is not 'wait', 'allow' or 'skip'")
     when = when_of(
         delay=None, at=None, cron=cron, every=every, timezone=options.get("timezone", "UTC"), ttl=None
     )

@@ -50,6 +50,8 @@ IDS_DRAWN_TOGETHER: Final = 32
 
 in_tests: Callable[[App], AppSession] | None = None
 """While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
+of_adapter: Callable[[App], AppSession | None] | None = None
+"""Set by the adapter for Django: gives an app a session in memory during that framework's tests."""
 
 
 def now_ms() -> int:

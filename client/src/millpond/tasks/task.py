@@ -34,7 +34,7 @@ from millpond.tasks._rules.schemas import Declaration
 from millpond.tasks._steps.sends import Note, Once
 from millpond.tasks.deferral import Deferral, Deferred, adefault_deferral, default_deferral, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of
-from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
+from millpond.tasks.options import KeyLimit, TaskOptions, in_zone, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
 from millpond.wire.companions import Priority
@@ -489,7 +489,9 @@ class Bound(Generic[P, R]):
         else:
             deferred = continuation
         members = deferred.jobs[: len(calls)]
-        return deferred, batch_of(self._task.app, record, members, then_job, is_new=True)
+        return deferred, batch_of(
+            self._task.app, record, members, then_job, is_new=None if record.name and calls else True
+        )
 
     def _members(
         self, items: Iterable[Arguments], then: Prepared | None, errors: Errors
@@ -575,7 +577,7 @@ class Task(Bound[P, R]):
         update_wrapper(self, function, updated=())
         self.app = app
         self.function: Callable[P, Any] = function
-        self.settings = settings_of(function, default_name(function), options)
+        self.settings = settings_of(function, default_name(function), in_zone(options, app._timezone))  # noqa: SLF001 - it is not for programs
         self.name = self.settings.info.name
         """The name that identifies the task to workers."""
         self._lane = lane_of(self.settings.info)

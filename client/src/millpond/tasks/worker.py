@@ -412,7 +412,9 @@ class Worker:
             declare = partial(declaration_of, has_outbox=bool(self._app.outboxes))
             declarations = [declare(self._app.tasks[info.name]) for info in self._infos]
             code = _release_of(self._app, encode(declarations))
-            release = Declarer(backend, code, declarations, self._queues, _log.warning)
+            release = Declarer(
+                backend, code, declarations, self._queues, _log.warning, on_skip=self.metrics.count_skip
+            )
             await release.declare()
             if release.held_back and self._app.directory is None:  # a directory has only one worker
                 dispatch.held_back = release.held_back

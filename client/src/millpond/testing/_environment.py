@@ -1,6 +1,6 @@
 """Keeps the tests that use `millpond_cluster` or `millpond_tasks` away from the real cluster.
 
-pytest imports this module for every project, so it imports only pytest and the standard library.
+pytest imports this module for every project, so it needs only pytest and the standard library.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import pytest
+
+from millpond.testing._addresses import is_of_tests
 
 if TYPE_CHECKING:
     from millpond.testing.cluster import LocalCluster
@@ -42,7 +44,7 @@ class ClusterEnvironment:
     @pytest.hookimpl(hookwrapper=True)  # `wrapper=True` needs pluggy 1.1
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, None]:
         """Undo what an earlier test has left, and check each `connect()` of this one."""
-        if self._held and not _is_of_tests(os.getenv(_BOOTSTRAP)):
+        if self._held and not is_of_tests(os.getenv(_BOOTSTRAP)):
             _update(self._held[-1])
         with pytest.MonkeyPatch.context() as patch:
             if _uses_fixture(item):
@@ -57,7 +59,7 @@ class ClusterEnvironment:
             return
         if request.fixturename == _CLUSTER and hasattr(cluster := outcome.get_result(), "_variables"):
             self._hold(request, _variables_of(cluster))
-        elif request.fixturename == _TASKS and not _is_of_tests(os.getenv(_BOOTSTRAP)):
+        elif request.fixturename == _TASKS and not is_of_tests(os.getenv(_BOOTSTRAP)):
             self._hold(request, self._held[-1] if self._held else {_BOOTSTRAP: _NOWHERE})
         elif self._held and not os.getenv(_BOOTSTRAP):
             _update({_BOOTSTRAP: self._held[-1][_BOOTSTRAP]})
@@ -66,7 +68,7 @@ class ClusterEnvironment:
     def pytest_runtest_call(self, item: pytest.Item) -> None:
         """Fail the test if a fixture has replaced the address, which its subprocesses would use."""
         address = os.getenv(_BOOTSTRAP)
-        if self._held and _uses_fixture(item) and address != _NOWHERE and not _is_of_tests(address):
+        if self._held and _uses_fixture(item) and address != _NOWHERE and not is_of_tests(address):
             pytest.fail(
                 f"a fixture has set {_BOOTSTRAP}={address}, which may be a real cluster. Load .env files"
                 " without override=True, and pass the address of another cluster as an argument",
@@ -106,19 +108,11 @@ def _variables_of(cluster: LocalCluster) -> Variables:
     return {**dict.fromkeys([*unset, "MILLPOND_FROM"]), **celery_urls, **own}
 
 
-def _is_of_tests(address: str | None) -> bool:
-    """Whether an address belongs to a running `LocalCluster`."""
-    running = getattr(sys.modules.get("millpond.testing.cluster"), "_running", {})
-    ports = {each.rpartition(":")[2] for each in ",".join(running.values()).split(",")}
-    found = [re.fullmatch(r"(?:127\.0\.0\.1|localhost):(\d+)", each) for each in (address or "").split(",")]
-    return all(each and each[1] in ports for each in found)
-
-
 def _check_default(address: str | None) -> None:
     """Raise InvalidConfig unless a test may connect to the address in its environment."""
     from millpond.errors import InvalidConfig  # noqa: PLC0415 - see above
 
-    if not _is_of_tests(address):
+    if not is_of_tests(address):
         reason = (
             f"this test could reach a real cluster. Request the fixture {_CLUSTER} first, or pass an address"
         )

@@ -44,6 +44,7 @@ from millpond.tasks._working.failures import (
     log_failure,
 )
 from millpond.tasks._working.last_lines import watch_logging
+from millpond.tasks._working.metrics import Metrics
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends._memory_owner import driven
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
@@ -290,7 +291,7 @@ class _MemorySession(AppSession):
     def __init__(self, app: App, port: MemoryPort, loop: Callable[[], LoopUser]) -> None:
         self.app = app
         self.port = port
-        self.jobs = Jobs(port)
+        self.jobs = Jobs(port, on_skip=Metrics(app).count_skip)
         self.is_alive = False
         """Whether its lifespans have begun."""
         self._expired: list[Status] = []

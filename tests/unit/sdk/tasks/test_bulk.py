@@ -133,8 +133,8 @@ def test_an_item_that_cannot_be_decoded_is_left_out_of_its_call(app):
     assert (bad.info().errors[0].type, bad.info().attempts) == ("InvalidArguments", 0)
 
 
-@pytest.mark.parametrize(("retries", "calls_in_all"), [([600], 10), (0, 127)])
-def test_an_outage_is_not_multiplied_unless_that_would_fail_the_jobs(millpond_tasks, retries, calls_in_all):
+@pytest.mark.parametrize(("retries", "calls_in_all"), [([600], 10), (0, 1)])
+def test_an_outage_is_not_multiplied(millpond_tasks, retries, calls_in_all):
     calls = []
 
     @App("outage").bulk_task(retries=retries)

@@ -107,7 +107,7 @@ def test_what_the_program_keeps_out_of_its_log_is_neither_stored_nor_logged(app,
 
 
 def test_a_job_of_a_bulk_task_keeps_the_lines_of_its_last_call(app):
-    @app.bulk_task(retries=0)
+    @app.bulk_task(fail_on=ValueError)
     def index(numbers: list[int]) -> None:
         log.warning("%s %s", log_fields()["job_id"], numbers)
         if 2 in numbers:

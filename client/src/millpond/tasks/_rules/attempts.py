@@ -209,7 +209,7 @@ class Attempts:
         self._failing = failing
         self._find_task = find
         self._on_expired = tell
-        self._jobs = Jobs(jobs.port, is_worker=True)
+        self._jobs = Jobs(jobs.port, is_worker=True, on_skip=jobs.on_skip)
         self._port = jobs.port
         self._worker = worker
         self._guards = Guards(self._jobs, tell)

@@ -3,7 +3,8 @@
 Invariants:
 
 - A call has at most `size` jobs, all with one key, in the order in which they came.
-- A job fails for good by the failure of a whole call only if it was alone in that call.
+- A job with retries fails for good by the failure of a whole call only if it was alone in that call.
+- A job without retries is in only one call (rule J26).
 
 It has no clock and does no I/O. `tasks._working.bulk` and `tasks._working.bulk_in_memory` are the callers.
 """
@@ -129,8 +130,17 @@ def further_jobs(gatherings: Sequence[Gathering[J]], in_calls: int, ahead_max: i
 class Halving(Generic[J]):
     """The calls that it takes until each of some jobs has an outcome."""
 
-    def __init__(self, together: Sequence[J], alone: Iterable[J], *, has_retry: Callable[[J], bool]) -> None:
+    def __init__(
+        self,
+        together: Sequence[J],
+        alone: Iterable[J],
+        *,
+        has_retry: Callable[[J], bool],
+        may_repeat: Callable[[J], bool],
+    ) -> None:
+        """`has_retry`: whether a job has a retry left. `may_repeat`: whether it has any retries at all."""
         self._has_retry = has_retry
+        self._may_repeat = may_repeat
         self._lone_failures = 0
         """How many calls of one item have failed since a call has last done anything else."""
         self._parts = [[job] for job in alone]
@@ -155,8 +165,12 @@ class Halving(Generic[J]):
                 settled.append((job, own._replace(started_ms=_start_of(own, outcome))))
         has_failed = outcome.kind in ("error", "fail")
         if has_failed and len(undecided) > 1:
-            middle = len(undecided) // 2
-            self._parts += [undecided[middle:], undecided[:middle]]
+            settled += [
+                (job, outcome._replace(of_items=())) for job in undecided if not self._may_repeat(job)
+            ]
+            again = [job for job in undecided if self._may_repeat(job)]
+            middle = len(again) // 2
+            self._parts += filter(None, [again[middle:], again[:middle]])
         else:
             settled += [(job, outcome._replace(of_items=())) for job in undecided]
             is_lone_failure = outcome.kind == "error" and bool(undecided)

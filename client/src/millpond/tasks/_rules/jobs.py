@@ -75,11 +75,15 @@ class Enqueued(NamedTuple):
 class Jobs:
     """The jobs of one app. The object has no state of its own.
 
-    `is_worker`: the jobs that it enqueues continue accepted work, so a full queue takes them.
+    `is_worker`: the jobs that it enqueues continue accepted work, so a full queue takes them. `on_skip` is
+    told once of each periodic run that is skipped.
     """
 
-    def __init__(self, port: Port, *, is_worker: bool = False) -> None:
+    def __init__(
+        self, port: Port, *, is_worker: bool = False, on_skip: Callable[[TaskCall], object] = bool
+    ) -> None:
         self.port = port
+        self.on_skip = on_skip
         self._is_worker = is_worker
 
     async def read(self, job: str) -> Status | None:

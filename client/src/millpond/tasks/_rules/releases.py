@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct, json, structs
 
 from millpond._jobs.backend_types import Put, Stored
-from millpond._jobs.call import TaskInfo, encode, lane_of
+from millpond._jobs.call import TaskCall, TaskInfo, encode, lane_of
 from millpond._jobs.ids import GRACEFUL
 from millpond._jobs.owner.commands import Declare
 from millpond.tasks._rules.deploys import (
@@ -70,8 +70,11 @@ class Declarer:
         tasks: Sequence[Declaration],
         queues: Sequence[str] | None,
         warn: Callable[[str], None],
+        *,
+        on_skip: Callable[[TaskCall], object] = bool,
     ) -> None:
         self._port = port
+        self._on_skip = on_skip
         self._queues = None if queues is None else sorted(queues)
         self._code = RELEASE_PREFIX + code
         self._release = ""
@@ -189,7 +192,7 @@ class Declarer:
         periodic = [task for task in self._served if first_name(task) in plans]
         await port.together([repeat(port, task) for task in periodic])
         await port.together([self._remove(known, *name.split("/", 1)) for name in known.removed])
-        jobs = Jobs(port, is_worker=True)
+        jobs = Jobs(port, is_worker=True, on_skip=self._on_skip)
         now_ms = port.now_ms()
         unchecked = [(task, plans[first_name(task)].unchecked_ms) for task in periodic]
         await port.together(

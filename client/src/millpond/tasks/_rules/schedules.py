@@ -60,6 +60,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     queue: str | None = None
     priority: Priority | None = None
     """This and `queue` are set if the caller has chosen others than the task's."""
+    allows_overlap: bool = False
 
     def inherits(self, due_ms: int) -> bool:
         """Whether the run of an earlier tick counts: it was due before the change, or the new times have it
@@ -122,8 +123,8 @@ class ScheduleInfo(AsDict):
     every: float | None
     """Seconds between runs, or `None` if the schedule uses `cron`."""
     timezone: str
-    overlap: Literal["allow", "skip"]
-    """Whether a run starts or is skipped if the previous one is unfinished."""
+    overlap: Literal["wait", "allow", "skip"]
+    """Whether a run waits, starts or is skipped while another is in progress."""
     is_paused: bool
     next_at: datetime | None
     """The time of the next run, or `None` while the schedule is paused."""
@@ -198,7 +199,7 @@ async def run_schedule(
         job = schedule.call_for(find(schedule.call.task))
         if schedule.skips_overlap and not job.is_unique:
             job = replace(job, key=hashlib.blake2b(key.encode(), digest_size=16).hexdigest(), is_unique=True)
-        await enqueue_run(jobs, job, f"schedule-{tick.schedule}", due_ms)
+        await enqueue_run(jobs, job, f"schedule-{tick.schedule}", due_ms, waits=not schedule.allows_overlap)
     if not is_named:
         await _drop(port, tick.schedule, call.queue, tick.token)
     return True
@@ -324,7 +325,7 @@ def _info_of(name: str, schedule: Schedule, now_ms: int) -> ScheduleInfo:
         task=schedule.call.task,
         queue=schedule.call.queue,
         arguments=json.decode(schedule.call.arguments),
-        overlap="skip" if schedule.skips_overlap else "allow",
+        overlap="skip" if schedule.skips_overlap else "allow" if schedule.allows_overlap else "wait",
         is_paused=schedule.is_paused,
         next_at=next_at,
         **schedule.when._asdict(),

@@ -19,6 +19,7 @@ from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, encode
 from millpond._jobs.status import DONE_MS_MIN
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.port import Port, Repeated
+from millpond.tasks._rules.skips import count_skip
 from millpond.wire.clocks import is_ahead
 
 RECENT_MS: Final = 180_000
@@ -60,8 +61,10 @@ async def repeat(port: Port, task: TaskInfo) -> None:
         await port.repeat(Outgoing(task.queue, tick.id, encode(tick), task.priority), when)
 
 
-async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> None:
-    """Make the job for one run of the schedule with this name."""
+async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int, *, waits: bool = True) -> None:
+    """Make the job for one run of the schedule with this name, or record that it is skipped. `waits`: the run
+    takes turns with the schedule's other runs (rule J27).
+    """
     job_id = f"{name}-{due_ms}"
     now_ms = jobs.port.now_ms()
     if is_ahead(due_ms, now_ms):
@@ -72,8 +75,11 @@ async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> Non
     if expires_ms:  # the time to live counts from this run
         expires_ms += due_ms - call.enqueued_ms
     job = replace(call, kind="job", id=job_id, token="", due_ms=due_ms, expires_ms=expires_ms)
-    job = replace(job, enqueued_ms=min(due_ms, now_ms))
-    await jobs.enqueue(job, is_named=False, is_stored=True, skips_overlap=call.is_unique)
+    job = replace(job, enqueued_ms=min(due_ms, now_ms), schedule=name if waits and not call.is_unique else "")
+    enqueued = await jobs.enqueue(job, is_named=False, is_stored=True, skips_overlap=call.is_unique)
+    is_skipped = call.is_unique and not enqueued.is_new and await jobs.read(job_id) is None
+    if is_skipped and await count_skip(jobs.port, job):
+        jobs.on_skip(job)
 
 
 async def make_up(jobs: Jobs, task: TaskInfo, after_ms: int, until_ms: int) -> None:

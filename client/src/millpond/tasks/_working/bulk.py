@@ -209,7 +209,8 @@ class BulkLane:
             await asyncio.wait([seat.is_decided for seat in seats])
             admitted = _still_waiting(seats)
             together = [seat for seat in admitted if not seat.runs_alone]
-            halving = Halving(together, [seat for seat in admitted if seat.runs_alone], has_retry=_has_retry)
+            alone = [seat for seat in admitted if seat.runs_alone]
+            halving = Halving(together, alone, has_retry=_has_retry, may_repeat=_may_repeat)
             while planned := halving.next_call():
                 part = _still_waiting(planned)
                 outcome = await self._call(task, part) if part else None
@@ -275,6 +276,10 @@ def log_halving(task: BulkTask[Any, Any], count: int, outcome: AttemptOutcome) -
 
 def _has_retry(seat: Seat) -> bool:
     return seat.job is not None and not seat.job.is_last_attempt
+
+
+def _may_repeat(seat: Seat) -> bool:
+    return seat.job is not None and bool(seat.task.settings.waits_of(seat.job.message))
 
 
 def _still_waiting(seats: Sequence[Seat]) -> list[Seat]:

@@ -80,7 +80,12 @@ async def run_together(
             work = attempt(message, _OutcomeOf)
             stack.callback(work.close)
             advance(work, None)
-        halving = Halving(list(suspended), (), has_retry=lambda job: not job.is_last_attempt)
+        halving = Halving(
+            list(suspended),
+            (),
+            has_retry=lambda job: not job.is_last_attempt,
+            may_repeat=lambda job: bool(task.settings.waits_of(job.message)),
+        )
         while jobs := halving.next_call():
             outcome = await run(BulkCall.of(task.app, jobs))
             settled = halving.settle(jobs, outcome)

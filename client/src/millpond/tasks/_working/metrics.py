@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -12,6 +13,7 @@ from itertools import accumulate, product
 from typing import Final, get_args
 
 from millpond._core.exposition import family, histogram, sample
+from millpond._jobs.call import TaskCall
 from millpond.tasks._failure import Cause, FailedAttempt
 from millpond.tasks._rules.attempts import Ended
 from millpond.tasks.app import App
@@ -60,6 +62,7 @@ class Figures:
     def __init__(self) -> None:
         self.running = 0
         self.done = 0
+        self.skipped = 0
         self.failures = dict.fromkeys(product(get_args(Cause), (False, True)), 0)
         """By cause, and by whether the failure was final."""
         self.waits = Times()
@@ -87,6 +90,12 @@ class Metrics:
     def count_failure(self, failure: FailedAttempt) -> None:
         self._figures_of(failure.task).failures[failure.cause, failure.is_final] += 1
 
+    def count_skip(self, run: TaskCall) -> None:
+        """Count and log a periodic run that is skipped."""
+        self._figures_of(run.task).skipped += 1
+        template = "run %s of %s is skipped, since the previous run was unfinished when it was due"
+        logging.getLogger("millpond").warning(template, run.id, run.task)
+
     def _figures_of(self, name: str) -> Figures:
         task = self.app.find_task(name)
         return self.tasks[UNKNOWN if task is None else task.name]
@@ -106,6 +115,10 @@ def prometheus(workers: Sequence[Metrics]) -> str:
     name = "task_done_total"
     lines += [family(name, "counter", "Attempts that returned a result")]
     lines += [sample(name, figures.done, **labels) for labels, figures in tasks]
+
+    name = "task_skipped_total"
+    lines += [family(name, "counter", "Periodic runs that were skipped")]
+    lines += [sample(name, figures.skipped, **labels) for labels, figures in tasks]
 
     name = "task_failures_total"
     lines += [family(name, "counter", "Attempts that failed, by cause")]
