@@ -2,7 +2,7 @@
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 
 import pytest
@@ -13,6 +13,7 @@ from django.db import transaction
 from django.test import override_settings
 from django.utils import timezone
 
+import millpond.django
 from millpond.django.framework import InvalidTask, TaskResultDoesNotExist
 from millpond.tasks import InvalidArguments, JobFailed
 from tests.integration.databases.project import workers
@@ -241,12 +242,15 @@ def test_a_job_cannot_make_a_worker_import_what_is_not_of_the_project():
 
 
 @pytest.mark.parametrize(
-    ("package", "setting", "found"),
-    [("config", {}, ["millpond.W001"]), ("config", {"NAME": "config"}, []), ("bakery", {}, [])],
+    ("package", "setting", "is_rejected"),
+    [("config", {}, True), ("config", {"NAME": "config"}, False), ("bakery", {}, False)],
 )
-def test_a_name_that_other_projects_have_too_is_warned_of(package, setting, found):
-    with override_settings(SETTINGS_MODULE=f"{package}.settings", MILLPOND=setting):
-        assert [each.id for each in checks.run_checks()] == found
+def test_a_name_that_other_projects_have_too_has_to_be_chosen(package, setting, is_rejected):
+    with (
+        override_settings(SETTINGS_MODULE=f"{package}.settings", MILLPOND=setting),
+        pytest.raises(ImproperlyConfigured) if is_rejected else nullcontext(),
+    ):
+        assert millpond.django.__getattr__("app") is app
 
 
 def test_wrong_options_are_refused_where_they_are_given():

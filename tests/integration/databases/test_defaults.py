@@ -2,15 +2,20 @@
 
 import io
 import unittest
+from contextlib import closing
 from unittest.mock import call
 
+import django.test
 import pytest
 from asgiref.sync import async_to_sync
-from django.db import connection, transaction
+from django.conf import settings
+from django.db import connection, connections, transaction
+from django.test.utils import override_settings, setup_test_environment, teardown_test_environment
 
 from millpond.django import transactions
+from millpond.django.settings import outbox_aliases
 from millpond.errors import InvalidConfig, InvalidRequest
-from millpond.tasks import App, JobFailed, Prepared, UnknownJob, current
+from millpond.tasks import App, JobFailed, Prepared, Task, UnknownJob, current
 from tests.integration.databases.project import workers
 from tests.integration.databases.shop.models import notes
 from tests.integration.databases.shop.tasks import app, approve, echo, note, note_in_transaction, note_once
@@ -31,10 +36,8 @@ def row_count():
         return cursor.fetchone()[0]
 
 
-def in_test_case(test):
-    from django.test import TestCase  # noqa: PLC0415 - pytest would collect it
-
-    case = type("Case", (TestCase,), {"test": test})
+def in_test_case(test, kind=django.test.TestCase):
+    case = type("Case", (kind,), {"test": test})
     result = unittest.TextTestRunner(io.StringIO()).run(unittest.TestSuite([case("test")]))
     assert (result.testsRun, result.errors, result.failures) == (1, [], [])
 
@@ -162,11 +165,15 @@ class TestErrors:
                 note.enqueue("ann")
             transaction.set_rollback(True)
 
-    def test_with_several_transactions_the_caller_chooses(self):
-        with transaction.atomic(), transaction.atomic("other"):
-            with pytest.raises(InvalidConfig):
-                note.enqueue("ann")
-            job = note.using(outbox="default").enqueue("bob")
+    def test_with_a_manual_transaction_beside_another_the_caller_chooses(self):
+        transaction.set_autocommit(False, "other")
+        try:
+            with transaction.atomic():
+                with pytest.raises(InvalidConfig):
+                    note.enqueue("ann")
+                job = note.using(outbox="default").enqueue("bob")
+        finally:
+            transaction.set_autocommit(True, "other")
         assert job.result() == "bob"
 
     def test_what_no_worker_would_relay_is_rejected(self):
@@ -222,3 +229,73 @@ def test_a_body_remembers_an_enqueue_only_once_it_has_committed(millpond_tasks, 
     note_once.enqueue("go").result()
     assert notes() == ["ann"]
     assert [job.is_coming for job in handles] == [True, True, False]
+
+
+@pytest.mark.parametrize(("outer", "inner"), [("default", "other"), ("other", "default")])
+@pytest.mark.parametrize("rolled_back", [None, "inner", "outer", "savepoint"])
+@pytest.mark.parametrize("task", [note, echo])
+def test_a_job_in_two_transactions_waits_for_both(millpond_tasks, outer, inner, rolled_back, task):
+    with transaction.atomic(outer):
+        with transaction.atomic(inner):
+            with transaction.atomic(outer):
+                task.enqueue("ann")
+                transaction.set_rollback(rolled_back == "savepoint", outer)
+            transaction.set_rollback(rolled_back == "inner", inner)
+        assert app.jobs() == []
+        transaction.set_rollback(rolled_back == "outer", outer)
+    assert len(millpond_tasks.drain().done) == (rolled_back is None)
+
+
+def test_the_database_that_a_request_commits_last_has_an_outbox(monkeypatch):
+    for alias in ("default", "other"):
+        monkeypatch.setitem(connections.settings[alias], "ATOMIC_REQUESTS", True)
+    with override_settings(MILLPOND={}):
+        assert outbox_aliases() == ["default", "other"]
+
+
+@pytest.mark.usefixtures("millpond_tasks")
+def test_whether_a_possible_duplicate_is_new_is_known_only_after_the_commit():
+    handles = []
+    for _ in range(2):
+        with transaction.atomic():
+            assert note.enqueue("plain").is_new
+            unsure = [
+                note_once.enqueue("ann"),
+                note.using(id="chosen").enqueue("ann"),
+                note.using(id="batch").enqueue_many([("ann",)]),
+            ]
+            for handle in unsure:
+                with pytest.raises(InvalidRequest):
+                    _ = handle.is_new
+        handles += unsure
+    assert [handle.is_new for handle in handles] == [True] * 3 + [False] * 3
+
+
+@pytest.mark.parametrize("kind", ["TestCase", "TransactionTestCase"])
+def test_djangos_tests_leave_no_job_in_the_real_queue_or_for_the_next_test(tmp_path, kind):
+    def test(_):
+        assert site.jobs() == []
+        task.enqueue()
+        assert len(site.jobs()) == 1
+
+    with closing(App("site", directory=tmp_path)) as site:
+        task = site.task(name="welcome")(lambda: None)
+        setup_test_environment()
+        try:
+            for _ in range(2):
+                in_test_case(test, getattr(django.test, kind))
+            with override_settings(MILLPOND={"TEST_IN_MEMORY": False}):
+                wanted = task.enqueue()
+        finally:
+            teardown_test_environment()
+        assert [job.id for job in site.jobs()] == [wanted.id]
+    site.tasks.clear()
+
+
+@pytest.mark.usefixtures("millpond_tasks")
+def test_a_cron_has_the_time_zone_of_the_project():
+    assert (
+        app.schedules.set("own", note.prepare("ann"), cron="@daily").timezone == settings.TIME_ZONE != "UTC"
+    )
+    assert app.schedules.set("named", note.prepare("ann"), cron="@daily", timezone="UTC").timezone == "UTC"
+    assert Task(app, lambda: None, {"name": "nightly", "cron": "@daily"}).info.timezone == settings.TIME_ZONE

@@ -15,6 +15,7 @@ def welcome(user_id: int) -> None: ...
 The worker also runs any other `App` used by the `tasks.py` of an installed Django app.
 """
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from millpond._platform.lazy import at_first_use
@@ -35,4 +36,6 @@ _AT_FIRST_USE = {
 if not TYPE_CHECKING:  # or a type checker would accept every misspelt name
 
     def __getattr__(name: str) -> Any:
+        if name in ("app", "Backend"):  # a project that has only its own `App` needs no name
+            import_module("millpond.django.settings").check_name()
         return at_first_use(__name__, name, _AT_FIRST_USE)

@@ -1,9 +1,7 @@
 """What Django needs to know about this app."""
 
 from django.apps import AppConfig
-from django.core import checks
-
-from millpond.django.settings import check_name
+from django.conf import settings
 
 
 class MillpondConfig(AppConfig):
@@ -14,4 +12,9 @@ class MillpondConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        checks.register(check_name)
+        from millpond.django._commit_order import watch_atomic_blocks  # noqa: PLC0415 - it imports the SDK
+        from millpond.django._tests import watch_tests  # noqa: PLC0415 - as above
+
+        watch_tests()
+        if len(settings.DATABASES) > 1:
+            watch_atomic_blocks()

@@ -8,9 +8,10 @@ job after the commit, the result follows that job. These tasks have no time limi
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import field, make_dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from django.apps import apps
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import is_id
 from millpond._jobs.status import Status
+from millpond.django._commit_order import outermost_first
 from millpond.django._registry import TASK_OPTIONS, Registering, counted_together, django_task, priority_of
 from millpond.django.bodies import stored_start
 from millpond.django.framework import (
@@ -106,19 +108,22 @@ class Backend(Registering):
         prepared = own.using(at=at, priority=priority, queue=str(task.queue_name)).prepare(*args, **kwargs)
         call = replace(counted_together(prepared.call, task), notes=notes_of(task, len(args)))
         job = own.using(**self._following).submit(call)
-        if not job.is_new:  # `unique=` has found an existing job
+        if not job._is_new:  # noqa: SLF001 - for adapters; `unique=` has found an existing job
             return self.get_result(job.id)
         result = result_of(task, Status(call))
 
         def announce() -> None:
-            if job.is_new:  # `unique=` may have found an existing job at the commit
+            if job._is_new:  # noqa: SLF001 - for adapters; `unique=` may have found an existing job at the commit
                 for signal in signals_named("task_enqueued"):
                     signal.send(type(self), task_result=result)
 
         if (deferral := self._deferral()) is None or not connections[deferral.alias].in_atomic_block:
             announce()
         else:
-            transaction.on_commit(announce, deferral.alias)
+            hook: Callable[[], None] = announce
+            for alias in (deferral.alias, *deferral.inner):  # each commit passes it to the next
+                hook = partial(transaction.on_commit, hook, alias)
+            hook()
         return result
 
     def get_result(self, result_id: str) -> TaskResult[Any]:
@@ -156,8 +161,10 @@ class Backend(Registering):
         found = deferral_of(app, **self._following)
         if isinstance(found, AfterCommit | InOutbox):
             return found
-        aliases = [alias for alias in django_transactions() if alias in outbox_aliases()]
-        return InOutbox(app, aliases[0]) if aliases and self._following["after_commit"] is None else None
+        aliases = outermost_first(django_transactions())
+        if aliases and aliases[0] in outbox_aliases() and self._following["after_commit"] is None:
+            return InOutbox(app, aliases[0], inner=aliases[1:])
+        return None
 
 
 def _aware(time: datetime | None) -> datetime | None:

@@ -13,21 +13,21 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections, reset_queries
 
-from millpond.tasks import App, Current, session
+from millpond.tasks import App, Current
 from millpond.tasks.hooks import Manager
 
 
 def fresh_connections(app: App, job: Current) -> Manager:
     """The outermost `around` hook of an app."""
-    if session.in_tests is not None:  # the job runs in the test's transaction
+    if not app.session.has_real_time:  # the job runs in the test's transaction
         return nullcontext()
     task = app.find_task(job.task)
     return _in_coroutine() if task is not None and task.is_async else _in_thread()
 
 
-def fresh_connections_of_step() -> AbstractContextManager[None]:
+def fresh_connections_of_step(app: App) -> AbstractContextManager[None]:
     """Give fresh connections to a plain function that `astep` runs in a thread."""
-    return _in_thread() if session.in_tests is None else nullcontext()
+    return _in_thread() if app.session.has_real_time else nullcontext()
 
 
 @contextmanager

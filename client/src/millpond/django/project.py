@@ -12,6 +12,7 @@ from django.apps import apps as django_apps
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules, import_string
 
+from millpond.django._tests import watch_tests
 from millpond.django.connections import fresh_connections, fresh_connections_of_step
 from millpond.django.outbox import DjangoOutbox
 from millpond.django.settings import app_arguments, outbox_aliases
@@ -29,7 +30,7 @@ def attach(app: App) -> App:
         _attached.add(app)
         app.outboxes += outboxes
         app.arounds.insert(0, partial(fresh_connections, app))
-        app._step_hooks.append(fresh_connections_of_step)  # noqa: SLF001 - for adapters
+        app._step_hooks.append(partial(fresh_connections_of_step, app))  # noqa: SLF001 - for adapters
         app.initializers.append(discover)
     return app
 
@@ -56,5 +57,7 @@ def discover() -> list[App]:
     return sorted(found, key=lambda each: each.name) or [app]
 
 
+watch_tests()  # the project may lack "millpond.django" in INSTALLED_APPS
 app: Final = attach(App(**app_arguments()))
 """The project's `millpond.tasks.App`, configured by the `MILLPOND` setting."""
+app._timezone = settings.TIME_ZONE or "UTC"  # noqa: SLF001 - for adapters

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -17,7 +17,8 @@ from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 
-from millpond.tasks import App, Prepared, Task, session
+from millpond.django._commit_order import outermost_first
+from millpond.tasks import App, Prepared, Task
 from millpond.tasks._databases import blocked_thread, is_in_test_case, is_in_transaction
 from millpond.tasks.deferral import Deferred
 from millpond.tasks.outbox import ROWS_MAX, order_in
@@ -35,8 +36,12 @@ _paused_until: Final[dict[str, float]] = {}
 class _AtCommit:
     """The hook of jobs that wait for a commit."""
 
-    def __init__(self, jobs: Deferred, alias: str, send: Callable[[], object]) -> None:
+    def __init__(
+        self, jobs: Deferred, alias: str, send: Callable[[], object], *, is_last: bool = True
+    ) -> None:
+        """`is_last`: no other database has to commit after this one."""
         self.jobs = jobs
+        self._is_last = is_last
         self._connection = connections[alias]
         self._thread = threading.current_thread()
         self._send = send
@@ -50,7 +55,8 @@ class _AtCommit:
     def __call__(self) -> None:
         self.has_run = True
         self._send()
-        self.jobs.note_committed()
+        if self._is_last:
+            self.jobs.note_committed()
 
     def _check(self) -> None:
         # Other threads may wait for the commit, except for the one on which `async_to_sync` makes it wait.
@@ -81,6 +87,7 @@ class AfterCommit:
     """Sends jobs when the transaction commits, or at once if there is none."""
 
     is_outbox = False
+    inner: Sequence[str] = ()
 
     def __init__(self, connection: object) -> None:
         self.alias = DEFAULT_DB_ALIAS if connection is True else _alias_of(connection, "after_commit")
@@ -102,12 +109,16 @@ class InOutbox:
 
     is_outbox = True
 
-    def __init__(self, app: App, connection: object, *, sends_at_commit: bool = False) -> None:
+    def __init__(
+        self, app: App, connection: object, *, sends_at_commit: bool = False, inner: Sequence[str] = ()
+    ) -> None:
+        """`inner`: the databases that commit before this one, outermost first."""
         from millpond.django.outbox import DjangoOutbox  # noqa: PLC0415 - `after_commit` needs neither
         from millpond.django.project import attach  # noqa: PLC0415 - as above
 
         self._sends_at_commit = sends_at_commit
         self.alias = _alias_of(connection, "outbox")
+        self.inner = inner
         outboxes = {each.alias: each for each in attach(app).outboxes if isinstance(each, DjangoOutbox)}
         if self.alias not in outboxes:
             reason = (
@@ -117,6 +128,25 @@ class InOutbox:
         self.outbox = outboxes[self.alias]
 
     def add(self, jobs: Deferred) -> None:
+        self._add_after(jobs, [alias for alias in self.inner if not is_in_test_case(connections[alias])])
+
+    def _add_after(self, jobs: Deferred, inner: list[str]) -> None:
+        """Store jobs once these databases have committed, so that a rollback in any database drops them."""
+        if not inner:
+            self._store(jobs)
+            return
+        outer = [connections[alias] for alias in (self.alias, *inner[:-1])]
+        mark = partial(bool)  # a rollback to an earlier savepoint removes this hook
+        for connection in outer:
+            connection.on_commit(mark)
+
+        def resume() -> None:
+            if all(mark in (hook[1] for hook in it.run_on_commit) and not it.needs_rollback for it in outer):
+                self._add_after(jobs, inner[:-1])
+
+        transaction.on_commit(_AtCommit(jobs, inner[-1], resume, is_last=False), inner[-1])
+
+    def _store(self, jobs: Deferred) -> None:
         if not apps.is_installed("millpond.django"):
             reason = f'add "millpond.django" to INSTALLED_APPS and run `manage.py migrate`, {_OR_NOW}'
             raise InvalidConfig(key="outbox", reason=reason)
@@ -160,7 +190,8 @@ class InOutbox:
 
     def find(self, job_id: str) -> Prepared | None:
         """Return the job with this id if it is still in the outbox."""
-        return self.outbox.find(job_id)
+        waiting = (AfterCommit(alias).find(job_id) for alias in self.inner)
+        return next(filter(None, waiting), None) or self.outbox.find(job_id)
 
     async def aadd(self, jobs: Deferred) -> None:
         await sync_to_async(self.add)(jobs)
@@ -172,11 +203,12 @@ def outbox_for(task: Task[Any, Any], aliases: list[str]) -> InOutbox | None:
     """
     from millpond.django.project import app  # noqa: PLC0415 - `after_commit` does not need it
 
-    if is_in_test_case(connections[aliases[0]]) and session.in_tests is None:
+    if is_in_test_case(connections[aliases[0]]) and task.app.session.has_real_time:
         return None  # nothing commits, so no worker would see the row
-    if len(aliases) > 1:
+    if (ordered := outermost_first(aliases)) is None:
         reason = (
-            f"the databases {aliases} are all in a transaction; choose one with using(outbox=…), {_OR_NOW}"
+            f"the databases {aliases} are all in a transaction, and one is committed by hand; choose one with"
+            f" using(outbox=…), {_OR_NOW}"
         )
         raise InvalidConfig(key="outbox", reason=reason)
     module = f"{task.function.__module__}."
@@ -188,7 +220,7 @@ def outbox_for(task: Task[Any, Any], aliases: list[str]) -> InOutbox | None:
             f" `millpond_work` may not relay it. Move it there, pass using(after_commit=True), {_OR_NOW}"
         )
         raise InvalidConfig(key="outbox", reason=reason)
-    return InOutbox(task.app, aliases[0], sends_at_commit=True)
+    return InOutbox(task.app, ordered[0], sends_at_commit=True, inner=ordered[1:])
 
 
 def _alias_of(connection: object, option: str) -> str:

@@ -170,7 +170,7 @@ def import_everything(_topic):
     with suppress(ModuleNotFoundError):  # where Django is installed, its modules need its settings
         from django import conf, setup  # noqa: PLC0415 - optional
 
-        conf.settings.configure(INSTALLED_APPS=["millpond.django"])
+        conf.settings.configure(INSTALLED_APPS=["millpond.django"], MILLPOND={"NAME": "shop"})
         setup()
     for found in pkgutil.walk_packages(millpond.__path__, "millpond.", onerror=lambda _name: None):
         try:
