@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from amqp.protocol import queue_declare_ok_t
 from celery.backends.rpc import RPCBackend
+from celery.utils.nodenames import WORKER_DIRECT_EXCHANGE
 from kombu import Queue
 from kombu.exceptions import ChannelError, EncodeError
 from kombu.transport import virtual
@@ -99,7 +100,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         """The queues to delete at closing, if they are unused and empty: those with `auto_delete` that this
         channel has consumed from, except queues for tasks; and the worker's own queue of `worker_direct`.
         """
-        self._prepared_exchanges: set[str] = set()
+        self._prepared_exchanges = {DEFAULT, WORKER_DIRECT_EXCHANGE.name}
+        """The exchanges for which `_publish` declares no further queues."""
         self._follows_fanout = False
         """Whether a fanout exchange was declared last. kombu declares a queue right after its exchange."""
         self._subscriptions: dict[str, _Subscription] = {}
@@ -254,7 +256,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         """Celery declares no queue for a route that names only an exchange. So that no worker has to start
         first, declare that exchange's queues of `task_queues` before this channel's first task to it.
         """
-        if exchange != DEFAULT and exchange not in self._prepared_exchanges and queues.is_task(message):
+        if exchange not in self._prepared_exchanges and queues.is_task(message):
             for queue in _task_queues():
                 if any(it.exchange and it.exchange.name == exchange for it in (queue, *queue.bindings)):
                     with suppress(Forbidden):  # a client that only sends leaves it to the workers
