@@ -717,8 +717,8 @@ class App:
             max_jobs: Replace a pool process after this many jobs. By default, there is no limit.
             max_memory: Replace a pool process that uses more than this many bytes after a job. By default,
                 there is no limit.
-            grace: Seconds that running jobs get to finish at shutdown before they are requeued. Defaults to
-                25.
+            grace: Seconds that running jobs get to finish at shutdown before they are requeued, or fail if
+                they have no retries. Defaults to 25.
             burst: Whether to stop as soon as no job is ready or running.
             log_jobs: Whether to log a line for each attempt, at `INFO` level on the `millpond.jobs` logger.
 
@@ -751,8 +751,8 @@ class App:
             max_jobs: Replace a pool process after this many jobs. By default, there is no limit.
             max_memory: Replace a pool process that uses more than this many bytes after a job. By default,
                 there is no limit.
-            grace: Seconds that running jobs get to finish at shutdown before they are requeued. Defaults to
-                25.
+            grace: Seconds that running jobs get to finish at shutdown before they are requeued, or fail if
+                they have no retries. Defaults to 25.
             burst: Whether to stop as soon as no job is ready or running.
             log_jobs: Whether to log a line for each attempt, at `INFO` level on the `millpond.jobs` logger.
 
