@@ -12,11 +12,11 @@ _KINDS: Final = "biufU"
 
 def is_numpy(kind: object) -> bool:
     """Whether this is the class, or the annotation, of a plain array or a number of NumPy."""
-    numpy = sys.modules.get("numpy")
+    numpy: Any = sys.modules.get("numpy")
     kind = get_origin(kind) or kind
-    if numpy is None or not isinstance(kind, type):
+    if not (hasattr(numpy, "ndarray") and isinstance(kind, type)):  # another thread may be importing it
         return False
-    return kind is numpy.ndarray or issubclass(kind, numpy.generic)
+    return kind is numpy.ndarray or issubclass(kind, getattr(numpy, "generic", ()))
 
 
 def to_plain(value: Any) -> Any:

@@ -17,3 +17,8 @@ def is_string_like(value: object) -> bool:
 def plain_string(value: object) -> str:
     """Return an exact `str`. `str(value)` is not enough, because a subclass may return itself."""
     return str.__str__(value if isinstance(value, str) else str(value))
+
+
+def is_url(kind: type) -> bool:
+    """Whether this is one of Pydantic's URL classes, which are made from their text."""
+    return kind.__module__ == "pydantic.networks" and hasattr(kind, "unicode_string")

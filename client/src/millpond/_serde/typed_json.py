@@ -50,7 +50,7 @@ from millpond._serde.nested_times import with_plain_times
 from millpond._serde.pairs import read_back
 from millpond._serde.plain_values import PlainTests
 from millpond._serde.sql_models import validate_tables
-from millpond._serde.strings import is_string_like, plain_string
+from millpond._serde.strings import is_string_like, is_url, plain_string
 from millpond._serde.unknown_fields import Matters, unknown_field, unless_accepted
 from millpond._serde.value_changes import (
     Rule,
@@ -632,7 +632,7 @@ def _encode_nested(value: object) -> object:
     kind: type = type(value)
     if is_numpy(kind):
         return to_plain(value)
-    if is_string_like(value):
+    if is_string_like(value) or is_url(kind):
         return plain_string(value)
     if isinstance(value, TIME_CLASSES):
         return plain_time(value)

@@ -32,8 +32,9 @@ def _private_part(owner: object, name: str, library: str) -> Any:
 
 
 def _uses_django() -> bool:
-    conf = sys.modules.get("django.conf")
-    return conf is not None and "django.db" in sys.modules and conf.settings.configured
+    # Another thread may be importing it.
+    is_imported = hasattr(sys.modules.get("django.db"), "connections")
+    return is_imported and sys.modules["django.conf"].settings.configured
 
 
 def is_in_django_tests() -> bool:
@@ -123,6 +124,5 @@ def open_transaction(arguments: Callable[[], list[object]]) -> str | None:
 
 
 def _is_session_or_connection(value: object) -> bool:
-    orm = sys.modules.get("sqlalchemy.orm")
-    is_session = orm is not None and isinstance(value, orm.Session)
+    is_session = isinstance(value, getattr(sys.modules.get("sqlalchemy.orm"), "Session", ()))
     return is_session or isinstance(value, sys.modules["sqlalchemy.engine"].Connection)

@@ -35,6 +35,7 @@ VALUES = [
     (Counter("aab"), OrderedDict(b=1, a=2)),
     Fraction(1, 3),
     Path("a/b"),
+    pydantic.HttpUrl("https://example.org/a"),
     math.inf,
 ]
 

@@ -55,6 +55,9 @@ class Order:
     def discount(self):
         self.total -= 10
 
+    def number(self):
+        self.status = f"number {self.id}"
+
     def pay(self):
         self.status = "paid"
 
@@ -75,6 +78,9 @@ class Cart:
     def add(self, item):
         self.total += 5
         self.items.append(item)
+
+    def close(self):
+        self.note = "closed"
 
     def ask(self):
         self.items.append({"role": "user"})
@@ -182,6 +188,7 @@ def test_a_step_may_return_what_it_has_changed_and_assign_a_captured_variable(ap
             tries += 1
 
         paid = current().step("pay", pay, order)
+        assert paid is order
         current().step("discount", order.discount)
         current().step("count", count)
         current().sleep("nap", 60)
@@ -232,6 +239,36 @@ def test_parallel_steps_and_their_branches_may_change_one_object(app):
     body.enqueue().result()
     assert seen[0] == seen[1]
     assert (len(seen[1]["log"]), seen[1]["steps"], seen[1]["branches"]) == (6, 3, 3)
+
+
+@pytest.mark.parametrize("seed", [*range(30), 171, 248])
+def test_parallel_steps_that_fail_lose_no_count(app, seed):
+    random = Random(seed)
+    failures = [random.choice([0, 0, 1, 2]) for _ in range(4)]
+    expected, width = [4, sum(failures), [0, 1, 2, 3]], random.randint(2, 4)
+
+    async def work(counts, number):
+        for _ in range(random.choice([0, 1, 30])):
+            await asyncio.sleep(0)
+        if failures[number]:
+            failures[number] -= 1
+            counts["errors"] += 1
+            raise ConnectionError
+        counts["done"] += 1
+        counts["rows"].append(number)
+
+    @app.task
+    async def body() -> list:
+        async def branch(number):
+            async with limit:
+                await current().using(retries=[1 + number % 2, 1]).astep(f"{number}", work, counts, number)
+
+        counts, limit = {"done": 0, "errors": 0, "rows": []}, asyncio.Semaphore(width)
+        await asyncio.gather(*map(branch, range(4)))
+        await current().asleep("nap", 60)
+        return [counts["done"], counts["errors"], sorted(counts["rows"])]
+
+    assert body.enqueue().result() == expected
 
 
 def test_a_thread_may_change_what_the_step_of_another_only_reads(app):
@@ -296,13 +333,25 @@ def test_an_objects_own_method_may_not_lose_a_list_item_or_a_field(app, make):
     @app.task
     def body() -> str:
         value = make()
-        current().step("change", value.ask if make is Cart else value.pay)
+        current().step("change", value.ask if make is Cart else value.number)
         current().sleep("nap", 60)
         return value.items[0]["role"] if make is Cart else value.status.upper()
 
     with pytest.raises(JobFailed) as caught:
         body.enqueue().result()
     assert caught.value.type == "InvalidRecord"
+
+
+def test_a_literal_of_an_objects_own_method_is_restored_without_being_stored(app, stored):
+    @app.task
+    def body() -> bool:
+        cart = Cart()
+        current().step("end", cart.close)
+        current().sleep("nap", 60)
+        return cart.note == "closed"
+
+    assert body.enqueue().result()
+    assert b"closed" not in stored
 
 
 def test_an_objects_own_method_may_keep_its_argument(app):

@@ -33,7 +33,7 @@ from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
-from millpond.tasks._steps.changes import Snapshot, StoredChanges, captured_values
+from millpond.tasks._steps.changes import ABSENT, Snapshot, StoredChanges, captured_values
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.paths import NO_FUNCTION
 from millpond.tasks._steps.replaying import Replay
@@ -172,7 +172,7 @@ class Branch(Protocol):
         """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
 
     async def settle_timeouts(self) -> None:
-        """Before a new step: wait until the stored expiries are repeated."""
+        """Before a new step: wait until the stored expiries and changes are repeated."""
 
     async def keep_expiries(self, name: str) -> None:
         """Let the next write store the new expiries, since the body goes on from them to this step."""
@@ -297,7 +297,8 @@ class StepCall:
         if known.changes == NULL or self.run is None or self._snapshot is not None:
             return await self._repeat_in_turn(known)
         replay = Replay(self.stepper, known, self.run)
-        self._changes = StoredChanges(known.changes, known.changes)  # a cancellation may replace the outcome
+        # A cancellation may replace the outcome.
+        self._changes = StoredChanges(known.changes, known.changes, replay.result)
         try:
             outcome = await self._repeat_in_turn(known)
         except BaseException as error:  # all are re-raised
@@ -482,6 +483,10 @@ class StepCall:
         bytes_left = self.stepper.environment.value_bytes_max - len(entry.value) - len(entry.shape)
         return with_changes(entry, self._changes.within(bytes_left))
 
+    def changed_result(self, entry: Entry) -> object:
+        """Return the object that the function has changed and returned, or ABSENT."""
+        return self._changes.result if entry.changes == self._changes.whole else ABSENT
+
     def _entry(self, state: Any, **facts: Any) -> Entry:
         return Entry(self.name, state, self.stepper.now_ms(), self.kind, self._started_ms, **facts)
 
@@ -631,6 +636,8 @@ class StepCall:
             self._snapshot = Snapshot(function.run, self.stepper.globals)
             self._changes = StoredChanges(waiting.changes, waiting.changes)
             Replay(self.stepper, waiting, function.run).apply()
+        if self.stepper.order.has_changes_to_repeat and self.name not in self.stepper.order.insertions:
+            await self.branch.settle_timeouts()  # again, so that the other branches have done the same
         while True:
             if waiting is not None:
                 self.stepper.order.insertions.discard(self.name)
@@ -685,15 +692,22 @@ class StepCall:
             )
         snapshot = self._snapshot = self._snapshot or Snapshot(function.run, stepper.globals)
         running = RunningFunction(self.name, self._started_ms)
+        result = None
         try:
             stepper.emitter.begin_try(step)
             stepper.session.slow_steps.begin_try(stepper.note, running)
-            return await self.branch.run(function, step)
+            ran = await self.branch.run(function, step)
+            result, _ = ran
+            return ran
         finally:
             stepper.session.slow_steps.end_try(stepper.note, running)
             stepper.emitter.end_try(step)
             has_other_ended = stepper.activity.ended != self._ended_calls
-            self._changes = snapshot.changes(may_be_by_threads=has_other_ended and self.branch.task is None)
+            self._changes = snapshot.changes(
+                result,
+                stepper.next_moment if self._overlaps else int,
+                may_be_by_threads=has_other_ended and self.branch.task is None,
+            )
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on

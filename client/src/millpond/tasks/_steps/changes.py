@@ -3,8 +3,9 @@
 The changes are stored with the step's outcome, and `replaying` makes them again, since a later pass does not
 run the function. What cannot be stored becomes a placeholder there, whose use stops the job.
 
-An object with methods may be a client, so its new strings may be secrets, and are not stored. If the step is
-the object's own method, assigning one leaves no trace at all: a client renews its token by itself.
+An object with methods may be a client, so its new strings may be secrets, and are not stored. A replay finds
+a literal in the code again. If the step is the object's own method, assigning any other string leaves no
+trace at all: a client renews its token by itself.
 
 Global objects, context managers and private attributes are left alone. A replay does not reset them, so they
 are caches or connections.
@@ -16,19 +17,20 @@ import inspect
 import sys
 import zlib
 from collections import Counter, deque
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from enum import Enum
 from functools import cache, cached_property, partial
 from gc import get_referents
-from itertools import chain, takewhile
+from itertools import chain, count, takewhile
 from operator import is_
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, encode
+from millpond._jobs.history import Entry
 from millpond.tasks._steps import contents
 from millpond.tasks._steps.contents import ATOMS, Form, Parts, form_of
 from millpond.tasks._values.classes import Unstorable
@@ -59,6 +61,8 @@ class Part(Struct, frozen=True, omit_defaults=True):
     """It is an object that the step was given."""
     items: tuple[Part, ...] = ()
     """It is a container with the type and the keys of `value`, and these items."""
+    literal: int = 0
+    """It is the string in the code that has this `mark_of`."""
     number: int = 0
     """Parts with the same number are one object."""
     lost: str = ""
@@ -80,12 +84,21 @@ class Change(Struct, frozen=True, omit_defaults=True):
     """For a sequence: its earlier length, and how many items stay before and after the `parts`."""
     lost: str = ""
     """Why nothing is stored about the object and its parts, if so."""
+    moment: int = 0
+    """Orders the changes of calls that overlap. Each may include what the others have changed until then."""
+    is_result: bool = False
+    """Whether this only says that the function has returned the object."""
+
+
+decode_changes: Final = json.Decoder(list[Change]).decode
 
 
 class StoredChanges(NamedTuple):
     whole: Raw = NULL
     summary: Raw = NULL
     """It only names the changed arguments."""
+    result: object = ABSENT
+    """The changed object that the function has returned, if any."""
 
     def within(self, bytes_max: int) -> Raw:
         return self.whole if len(self.whole) <= bytes_max else self.summary
@@ -176,6 +189,22 @@ def mark_of(part: object) -> int:
     return 1 + zlib.crc32(text.encode(errors="replace")) % 0xFFFF
 
 
+def literals_of(call: partial[Any], holder: object, mark: int) -> set[str]:
+    """Return the strings with this mark in the code of a step's function, and of the class of an object."""
+    members = (it for base in type(holder).__mro__ for it in vars(base).values() if type(it) is FunctionType)
+    functions: list[Any] = [call.func, *members]
+    found = [getattr(inspect.unwrap(it), "__code__", None) for it in functions]
+    for it in found:  # which grows
+        found += it.co_consts if type(it) is CodeType else ()
+    return {it for it in found if type(it) is str and mark_of(it) == mark}
+
+
+def moments_after(entries: Iterable[Entry]) -> Iterator[int]:
+    """Return the numbers for new changes that follow those of these entries."""
+    stored = (change for it in entries if it.changes != NULL for change in decode_changes(it.changes))
+    return count(1 + max((change.moment for change in stored), default=0))
+
+
 def is_same(before: object, after: object) -> bool:
     return before is after or (
         type(before) is type(after) and issubclass(type(after), ATOMS) and before == after
@@ -225,13 +254,14 @@ class Snapshot:
 
     def __init__(self, call: partial[Any], known: Globals) -> None:
         self._known = known
+        self._call = call
         self._arguments = arguments_of(call)
         self._nodes = nodes_of(self._arguments, known)
         self._new = Counter[int]()
         """By their ids: in how many places the changed objects have each new object."""
         self._numbers: dict[int, int] = {}
 
-    def changes(self, *, may_be_by_threads: bool) -> StoredChanges:
+    def changes(self, result: object, moment: Callable[[], int], *, may_be_by_threads: bool) -> StoredChanges:
         """Return what has changed since. `may_be_by_threads`: other threads of the body have gone on."""
         found = [(node, now) for node in self._nodes.values() if (now := _parts_if_changed(node)) is not None]
         if not found:
@@ -245,12 +275,20 @@ class Snapshot:
         ]
         # Half of a renewal, such as the expiry without its token, would break the client.
         is_renewal = any(node.may_hold_token and _has_loss(change) for node, change in changes)
-        kept = [change for node, change in changes if not (is_renewal and node.may_hold_token)]
+        number = moment()
+        kept = [
+            replace(it, moment=number) for node, it in changes if not (is_renewal and node.may_hold_token)
+        ]
         if not kept:
             return StoredChanges()
+        returned = next((it for node, _ in changes for it in node.line if it.value is result), None)
+        if returned is None or any(_has_loss(change) for _, change in changes):
+            result = ABSENT
+        else:
+            kept.append(Change(returned.path, type(returned.line[0].value).__name__, is_result=True))
         arguments = {it.path[:1]: it.argument for node, it in changes if not node.is_of_client}
         summary = [Change(path, name, lost="the changes are too large") for path, name in arguments.items()]
-        return StoredChanges(Raw(encode(kept)), Raw(encode(summary)))
+        return StoredChanges(Raw(encode(kept)), Raw(encode(summary)), result)
 
     def _count_new(self, to_visit: list[Any]) -> None:
         self._new.clear()
@@ -307,7 +345,9 @@ class Snapshot:
         if holder.hides_strings and (names := [name for name, it in self._arguments.items() if it is value]):
             return Part(path=(names[0],))
         if holder.hides_strings and any(_strings_in(value, self._known)):
-            return Part(lost=_OF_CLIENT)
+            mark = mark_of(value)
+            is_literal = type(value) is str and literals_of(self._call, holder.value, mark) == {value}
+            return Part(literal=mark) if is_literal else Part(lost=_OF_CLIENT)
         if not self._has_shared_part(value):
             part = _value_part(value)
         elif type(value) in (list, tuple, dict) and depth < _DEPTH_MAX:

@@ -11,8 +11,6 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from msgspec import json
-
 from millpond._jobs.history import Entry
 from millpond.tasks._steps import contents
 from millpond.tasks._steps.changes import (
@@ -21,8 +19,10 @@ from millpond.tasks._steps.changes import (
     Part,
     Path,
     arguments_of,
+    decode_changes,
     is_same,
     label_of,
+    literals_of,
     mark_of,
     nodes_of,
 )
@@ -36,7 +36,6 @@ from millpond.tasks._values.storing import stored_value
 if TYPE_CHECKING:
     from millpond.tasks._steps.stepper import Stepper
 
-_decode_changes: Final = json.Decoder(list[Change]).decode
 _ADVICE: Final = "Let the step return the value. If the object is a client, make the step its own method"
 
 
@@ -46,13 +45,17 @@ class Replay:
     def __init__(self, stepper: Stepper, entry: Entry, call: partial[Any]) -> None:
         self._stepper = stepper
         self._entry = entry
-        self._changes = _decode_changes(entry.changes)
+        self._call = call
+        self._changes = decode_changes(entry.changes)
+        self._overlaps = entry.overlaps or any(change.moment for change in self._changes)
         arguments = arguments_of(call)
         self._parts: dict[Path, Parts] = {(): arguments}
         """The parts that each object on a stored path had when the body made the call."""
         self._labelled: dict[Path, dict[int | str, object]] = {(): arguments}
         self._shared: dict[int, object] = {}
         """By their `Part.number`."""
+        self._holder: object = None
+        """The object that is being changed."""
         for change in self._changes:
             if type(arguments.get(change.path[0])).__name__ != change.argument:
                 why = f"it has changed a {change.argument}, which is no longer passed in the same place"
@@ -63,6 +66,11 @@ class Replay:
                 parts += part.items
                 if part.path:
                     self._find(part.path)
+
+    @property
+    def result(self) -> object:
+        """The changed object that the function has returned, or ABSENT."""
+        return next((self._find(change.path) for change in self._changes if change.is_result), ABSENT)
 
     def _find(self, path: Path) -> Any:
         return self._read(path[:-1]).get(path[-1], ABSENT)
@@ -82,7 +90,8 @@ class Replay:
             for change in self._changes:
                 value = self._find(change.path)
                 self._read(change.path)
-                if value is not ABSENT and (form := form_of(type(value))) is not None:
+                if value is not ABSENT and not change.is_result and (form := form_of(type(value))):
+                    self._holder = value
                     self._apply(change, value, form)
 
     def _apply(self, change: Change, value: object, form: Form) -> None:
@@ -107,7 +116,7 @@ class Replay:
     def _new_items(self, change: Change, now: list[object], object_id: int, lose: Any) -> list[object]:
         assert change.kept is not None, "the caller has checked it"
         length, head, tail = change.kept
-        if len(self._parts[change.path]) != length and not self._entry.overlaps:
+        if len(self._parts[change.path]) != length and not self._overlaps:
             if object_id not in self._stepper.globals.reachable:
                 why = (
                     f"it has changed a list of {length} items, which now has {len(self._parts[change.path])}"
@@ -136,13 +145,17 @@ class Replay:
         keys = [self._restored(key, lose) for key in change.keys]
         marks = zip(keys, change.marks, strict=True)
         as_before = {key for key, mark in marks if mark_of(at_call.get(key, ABSENT)) == mark}
-        if not (as_before or self._entry.overlaps) and object_id in self._stepper.globals.reachable:
+        if not (as_before or self._overlaps) and object_id in self._stepper.globals.reachable:
             return now  # as in `_new_items`
         untouched = {
             key
             for key in keys
             if any(is_same(it.get(key, ABSENT), now.get(key, ABSENT)) for it in (at_call, replayed))
         }
+        moments = self._stepper.moments
+        if change.moment:  # a failed try has no turn, so its changes may come before or after later ones
+            untouched = {key for key in untouched if moments.get((object_id, key), 0) <= change.moment}
+            moments |= {(object_id, key): change.moment for key in untouched}
         parts = dict(now)
         for key in untouched.intersection(keys[len(change.parts) :]):
             parts.pop(key, None)
@@ -164,6 +177,9 @@ class Replay:
         if part.path:
             found = self._find(part.path)
             return lose("the step no longer gets it") if found is ABSENT else found
+        if part.literal:
+            literals = literals_of(self._call, self._holder, part.literal)
+            return literals.pop() if len(literals) == 1 else lose("the code no longer has that string")
         if part.lost:
             return lose(part.lost)
         try:

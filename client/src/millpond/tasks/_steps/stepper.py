@@ -28,7 +28,7 @@ from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks._rules.running_steps import running_key
 from millpond.tasks._steps import paths
 from millpond.tasks._steps.activity import Activity
-from millpond.tasks._steps.changes import Globals
+from millpond.tasks._steps.changes import Globals, moments_after
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.errors import Doubt
 from millpond.tasks._steps.failures import Failures
@@ -146,6 +146,9 @@ class Stepper:
         self.globals = Globals(environment.function)
         self.replayed: dict[int, tuple[object, Any]] = {}
         """By their ids: the objects that this pass has changed for stored steps, with the parts they got."""
+        self.moments: dict[tuple[int, object], int] = {}
+        """By the id of such an object and a key: the latest `Change.moment` that was repeated."""
+        self._new_moments: Iterator[int] | None = None
         self.failures = Failures(self.rules, self.call.task, environment.body_thread)
         self._undoing: Undoing | None = None
         self.emitter = Emitter(self)
@@ -482,6 +485,14 @@ class Stepper:
         if not (self._is_writing and self.rules.unstored):
             return False
         return goes_back or self.rules.is_rest_large
+
+    def next_moment(self) -> int:
+        """Return the `Change.moment` for a function that has just ended."""
+        with self.settling:
+            history = self.rules.history
+            if self._new_moments is None:
+                self._new_moments = moments_after([*history.steps.values(), *history.waits.values()])
+            return next(self._new_moments)
 
     @property
     def _waited_ms(self) -> int:

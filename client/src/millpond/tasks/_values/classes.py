@@ -18,7 +18,7 @@ from msgspec.structs import force_setattr
 
 from millpond._serde.fields import is_base_model
 from millpond._serde.models import is_model, is_pydantic
-from millpond._serde.strings import is_string_like
+from millpond._serde.strings import is_string_like, is_url
 from millpond._serde.typed_json import encode_for_job
 from millpond.tasks._values.annotations import converter_of
 from millpond.tasks._values.handles import BATCH, JOB, stored_handle
@@ -82,10 +82,17 @@ def is_described_by_class(kind: type) -> bool:
     return is_model(kind) or is_named_tuple or issubclass(kind, Enum) or is_attrs_class
 
 
+def is_from_plain(kind: type) -> bool:
+    """Whether calling a type makes an instance from its JSON form."""
+    return kind in FROM_PLAIN or is_url(kind)
+
+
 def kind_of(value: object) -> type:
     """Return the type as which a value comes back. Raises Unstorable."""
     kind = Path if isinstance(value, Path) else type(plain_time(value))
     if BY_NAME.get(kind.__name__) is kind or is_described_by_class(kind) or name_of_class(kind) in HANDLES:
+        return kind
+    if is_url(kind):
         return kind
     if is_string_like(value):
         return str
@@ -110,7 +117,7 @@ def type_named(name: str) -> Any:
     if name in BY_NAME:
         return BY_NAME[name]
     kind = class_named(name)
-    if not is_described_by_class(kind):
+    if not (is_described_by_class(kind) or is_url(kind)):
         raise TypeError(f"{name} has no JSON form")
     return kind
 

@@ -26,13 +26,13 @@ from millpond.tasks._values.annotations import (
 )
 from millpond.tasks._values.classes import (
     BY_NAME,
-    FROM_PLAIN,
     HANDLES,
     PLAIN,
     ClassMissing,
     Unstorable,
     class_named,
     encode_any,
+    is_from_plain,
     set_field,
     type_named,
 )
@@ -89,7 +89,7 @@ def received_value(
 
 def converted(read: Any, kind: Any) -> Any:
     """Convert what was read from JSON to a type."""
-    if kind in FROM_PLAIN:
+    if is_from_plain(kind):
         return kind(read)
     return converter_of(kind).decode(encode_any(read))
 
@@ -183,7 +183,7 @@ class _Reader:
 
     def _allows(self, name: str, place: _Place, *, is_key: bool = False) -> bool:
         """Whether a sender may choose a type: a standard one that fits the annotation, or a class in it."""
-        is_standard = name in BY_NAME or name == NUMPY
+        is_standard = name in BY_NAME or name == NUMPY or name.startswith("pydantic.networks:")
         if self._receiver is None or (is_standard and self._allows_standard_types):
             return True
         choices = place.choices(annotation_of(self._receiver))
@@ -270,7 +270,7 @@ def _key_choices(container: Any) -> list[Any]:
 
 def _restored_key(key: Any, name: str) -> Any:
     kind = type_named(name)
-    if kind in FROM_PLAIN:
+    if is_from_plain(kind):
         return kind(key)
     # A key's JSON form differs from that of a value, so it is decoded as the key of a dict.
     (restored,) = converter_of(dict[kind, None]).decode(encode_any({key: None}))  # type: ignore[valid-type] # made at run time

@@ -35,7 +35,6 @@ from millpond.tasks._values.annotations import (
     needs_pydantic,
 )
 from millpond.tasks._values.classes import (
-    FROM_PLAIN,
     HANDLES,
     PLAIN,
     SCALARS,
@@ -43,6 +42,7 @@ from millpond.tasks._values.classes import (
     Unstorable,
     encode_any,
     is_described_by_class,
+    is_from_plain,
     kind_of,
     name_of_class,
     set_field,
@@ -279,7 +279,7 @@ class _Comparison:
                 return Shape(name)
             if kind in (tuple, set, frozenset):
                 sent = list(sent)
-            elif self._keeps_types and kind not in FROM_PLAIN and needs_pydantic(converter_of(kind)):
+            elif self._keeps_types and not is_from_plain(kind) and needs_pydantic(converter_of(kind)):
                 raise Unstorable(f"only Pydantic can read a {kind.__name__}, and it needs an annotation")
             else:
                 read = converted(read, kind)
@@ -407,7 +407,7 @@ def _has_lost_type(sent: Any, read: Any) -> bool:
     """
     if type(sent) is type(read) or type(read) not in PLAIN or is_string_like(sent):
         return False
-    if type(sent) in FROM_PLAIN or is_described_by_class(type(sent)):
+    if is_from_plain(type(sent)) or is_described_by_class(type(sent)):
         return True
     return not isinstance(sent, PLAIN)
 
