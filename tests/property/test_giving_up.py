@@ -191,15 +191,16 @@ def test_workers_pass_a_gap(lost):
         await fill(client)
         await damage(world, dict.fromkeys(world.hosts, (lost,)))
         await client.admin.give_up_damaged("orders", partition=0)
-        seen = set()
+        seen, counted = set(), []
         async with client.worker("orders", group="hands") as worker:
             for _ in range(8):
                 for message in await worker.poll(timeout=1.0):
                     seen.add(message.offset)
                     message.reject("to the dead letters")
+                counted.append(lost_in_queues(world))  # the preferred leader takes over, with its own count
         assert seen == set(range(8)) - {lost}
         assert sum("messages_lost" in line for line in world.told()) == 1
-        assert lost_in_queues(world) == 1
+        assert max(counted) == 1
 
     play(story)
 
