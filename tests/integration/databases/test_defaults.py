@@ -246,6 +246,22 @@ def test_a_job_in_two_transactions_waits_for_both(millpond_tasks, outer, inner, 
     assert len(millpond_tasks.drain().done) == (rolled_back is None)
 
 
+@pytest.mark.usefixtures("millpond_tasks")
+def test_an_outbox_that_rejects_rows_is_found_before_another_database_commits():
+    def read_only(execute, sql, *more):
+        if sql.startswith("INSERT"):
+            raise django.db.OperationalError("read-only")
+        return execute(sql, *more)
+
+    with (
+        connections["default"].execute_wrapper(read_only),
+        transaction.atomic("default"),
+        transaction.atomic("other"),
+        pytest.raises(InvalidConfig),
+    ):
+        note.enqueue("ann")
+
+
 def test_the_database_that_a_request_commits_last_has_an_outbox(monkeypatch):
     for alias in ("default", "other"):
         monkeypatch.setitem(connections.settings[alias], "ATOMIC_REQUESTS", True)

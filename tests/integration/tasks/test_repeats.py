@@ -81,6 +81,26 @@ def test_runs_take_turns_by_default_and_a_retry_holds_up_none(real, is_dynamic, 
     assert (events[:6] != ["start", "end"] * 3) == overlaps
 
 
+def test_a_stuck_run_fails_and_its_schedule_goes_on(real, monkeypatch):
+    monkeypatch.setattr("millpond.tasks._working.overruns.STUCK_SECONDS_MIN", 0.2)
+    runs, may_end = [], threading.Event()
+
+    @real.app.task(every=1, time_limit=0.2)
+    def poll() -> None:
+        runs.append(current().id)
+        if len(runs) == 1:
+            may_end.wait()
+
+    worker = real.start(concurrency=2, grace=0.2)
+    try:
+        block_until(lambda: len(runs) >= 2)
+        assert real.app.job(runs[0]).info().state == "failed"
+        assert len(worker.troubles()) == 1
+    finally:
+        may_end.set()
+    block_until(lambda: not worker.troubles())
+
+
 def test_skipped_runs_are_logged_counted_and_shown(real, caplog):
     @real.app.task(name="nightly", every=1, overlap="skip")
     def nightly() -> None:

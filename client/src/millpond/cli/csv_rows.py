@@ -203,7 +203,7 @@ def _header_of(rows: list[_Row], *, is_delimiter_given: bool) -> _Row | None:
         if len(row.filled) > 1 or (len(row.cells) == 1 and not is_delimiter_given):
             raise csv.Error(
                 f"line {row.start + 1} may be the header, or a title that needs an empty row below it,"
-                f" but line {header.start + 1} has more cells"
+                f" but line {header.start + 1} fills more cells"
             )
     for row in () if is_delimiter_given else rows[at:]:
         if row.filled and len(row.cells) != len(header.cells):

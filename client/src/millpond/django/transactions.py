@@ -128,7 +128,26 @@ class InOutbox:
         self.outbox = outboxes[self.alias]
 
     def add(self, jobs: Deferred) -> None:
-        self._add_after(jobs, [alias for alias in self.inner if not is_in_test_case(connections[alias])])
+        if not apps.is_installed("millpond.django"):
+            reason = f'add "millpond.django" to INSTALLED_APPS and run `manage.py migrate`, {_OR_NOW}'
+            raise InvalidConfig(key="outbox", reason=reason)
+        inner = [alias for alias in self.inner if not is_in_test_case(connections[alias])]
+        if inner:
+            self._check_writable(jobs)
+        self._add_after(jobs, inner)
+
+    def _check_writable(self, jobs: Deferred) -> None:
+        """Raise InvalidConfig now if the row cannot be stored once the inner databases have committed."""
+        try:
+            with transaction.atomic(self.alias):
+                self.outbox.add(jobs.prepared[:1])
+                transaction.set_rollback(True, self.alias)
+        except DatabaseError as error:
+            reason = (
+                f"the database {self.alias!r} commits last, but rejects the job ({error}); turn off its"
+                " ATOMIC_REQUESTS, or choose another with using(outbox=…)"
+            )
+            raise InvalidConfig(key="outbox", reason=reason) from error
 
     def _add_after(self, jobs: Deferred, inner: list[str]) -> None:
         """Store jobs once these databases have committed, so that a rollback in any database drops them."""
@@ -147,12 +166,8 @@ class InOutbox:
         transaction.on_commit(_AtCommit(jobs, inner[-1], resume, is_last=False), inner[-1])
 
     def _store(self, jobs: Deferred) -> None:
-        if not apps.is_installed("millpond.django"):
-            reason = f'add "millpond.django" to INSTALLED_APPS and run `manage.py migrate`, {_OR_NOW}'
-            raise InvalidConfig(key="outbox", reason=reason)
-        lacks_hooks = is_in_test_case(
-            connections[self.alias]
-        )  # so the in-memory session sends in their place
+        # Without hooks, the in-memory session sends in their place.
+        lacks_hooks = is_in_test_case(connections[self.alias])
         self.outbox.app.session.expect([self.outbox], at_commit=self._sends_at_commit and lacks_hooks)
         rows = self.outbox.add(jobs.prepared)
         if connections[self.alias].in_atomic_block:

@@ -246,7 +246,7 @@ class Dispatch:
         reason, told_until = self._output_problem
         if self._loop.time() < told_until:
             problems.append(f"jobs go back to their queue, since their output cannot be stored: {reason}")
-        return [*problems, *self.overruns.stuck.copy().values()]
+        return [*problems, *(why for job, why in self.overruns.stuck.copy().items() if is_at_work(job))]
 
     # --- messages ---------------------------------------------------------------------------------------
 
@@ -460,8 +460,11 @@ class Dispatch:
         if task.is_bulk:  # only a job's latest call can be late
             job.limit_at = (job.shared_call or job).limit_at
         figures.running += 1
-        await self.overruns.wait(job, message, is_last=outcome is None)
+        holds_up_runs = bool(call.schedule) and task.settings.limit is None and not call.order
+        is_given_up = await self.overruns.wait(job, message, is_last=outcome is None, gives_up=holds_up_runs)
         figures.running -= 1
+        if is_given_up:  # later runs may start, but no retry may run beside the body (rule J27)
+            return body.time_limit_outcome(task, ", and never ended")._replace(kind="fail")
         has_failed = outcome is not None and not message.is_cancelled
         if has_failed and is_at_work(job):
             self.overruns.keep(job, message)
@@ -471,7 +474,8 @@ class Dispatch:
             if not is_lost:
                 raise _StillRunning
         if is_lost:  # rule J26
-            outcome = AttemptOutcome("lost", error=("WorkerLost", "the worker stopped during the job", ""))
+            why = "the worker stopped during the job, whose function may still have finished its work"
+            outcome = AttemptOutcome("lost", error=("WorkerLost", why, ""))
         if outcome is None:  # the worker stops, and the job goes back to its queue
             raise asyncio.CancelledError
         return outcome

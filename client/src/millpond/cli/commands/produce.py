@@ -131,8 +131,8 @@ def command(
     object or [name, value] pairs. "topic", "partition", "offset" and "decoded" are ignored.
 
     With csv, the header is the first row that fills every column. A comma, semicolon, tab or pipe needs no
-    --delimiter. Cells remain strings, so they do not match Avro numeric types. Title rows and repeated
-    headers are skipped, short rows are padded, and long rows cause an error.
+    --delimiter. Cells remain strings, so they do not match Avro numeric types. Repeated headers are
+    skipped, and so are titles with an empty row below them. With --delimiter, short rows are padded.
 
     If the topic validates values against an Avro or Protobuf schema, JSON values are encoded with that
     schema.

@@ -57,7 +57,7 @@ def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAt
     earlier_attempts = 0 if status is None else status.earlier_attempts
     stored_attempts = 0 if status is None else status.attempts
     number = earlier_attempts + attempt
-    if kind == "lost":  # this delivery has run no body: the failure is that of the attempt before it
+    if kind == "lost" and not ended.outcome.started_ms:  # the failure is that of the previous attempt
         number -= 1
     for lost in range(stored_attempts + 1, number):
         yield _event(app, ended.call, _LOST, lost, is_final=False)

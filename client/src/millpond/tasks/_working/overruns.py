@@ -45,11 +45,14 @@ class Overruns:
         self._is_stopping = True
         self._ends_at = self._now() + self._grace_s + LAST_SECONDS
 
-    async def wait(self, job: Current, message: Message[Any, Any] | None, *, is_last: bool) -> None:
+    async def wait(
+        self, job: Current, message: Message[Any, Any] | None, *, is_last: bool, gives_up: bool = False
+    ) -> bool:
         """Wait until a body has ended, or until its worker has to end. `is_last`: the grace period is over.
 
         A body that is far past its time limit is marked as stuck. A worker that stops does not wait for a
-        stuck body. The call of a bulk task has no `message`.
+        stuck body. The call of a bulk task has no `message`. With `gives_up`, a worker that goes on waits
+        only as long again. Returns whether it has given up.
         """
         stuck_after_s = max(self._grace_s, STUCK_SECONDS_MIN)
         was_cancelled = message is not None and message.is_cancelled
@@ -61,7 +64,9 @@ class Overruns:
                 )
                 _log.error("%s, and occupies a worker slot until it or its process ends", self.stuck[job])
             if job in self.stuck and self._is_stopping:
-                return
+                return False
+            if gives_up and not self._is_stopping and self._now() >= job.limit_at + 2 * stuck_after_s:
+                return True
             try:
                 await asyncio.sleep(POLL_SECONDS)
             except asyncio.CancelledError:  # raising it would release the message; the handler ends soon
@@ -71,6 +76,7 @@ class Overruns:
                     until = min(until, self._now() + LAST_SECONDS)
                 was_cancelled = is_cancelled
         self.stuck.pop(job, None)
+        return False
 
     def keep(self, job: Current, message: Message[Any, Any]) -> None:
         """Keep the lease of a body that outlasts its worker."""

@@ -38,7 +38,11 @@ class Write(NamedTuple, Generic[K, V]):
     """Seconds until the key expires. None means never, and is required for a deletion."""
 
 
-SAME_EXPIRY: Final = timedelta(0)
+class _SameExpiry(timedelta):
+    """A class of its own, since newer Pythons have only one `timedelta(0)`."""
+
+
+SAME_EXPIRY: Final = _SameExpiry(0)
 """This very object as a `ttl` keeps the key's expiry. Only the leader's clock can do that exactly."""
 
 
