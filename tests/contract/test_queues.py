@@ -139,7 +139,7 @@ def test_what_a_closed_worker_had_not_begun_goes_to_another_without_a_failure(qu
 
 def test_a_value_that_cannot_be_read_comes_with_its_error(queue):
     queue.send_many([(None, b"0"), (None, b"1")])
-    worker = queue.worker(value_deserializer=lambda data: 1 // int(data))
+    worker = queue.worker(value_deserializer=lambda data: 1 // int(data), on_bad_record="deliver")
     unread, read = sorted([take(worker), take(worker)], key=lambda each: each.offset)
     unread.ack()
     read.ack()

@@ -637,7 +637,9 @@ def _encode_nested(value: object) -> object:
     if isinstance(value, TIME_CLASSES):
         return plain_time(value)
     if not is_pydantic(kind):
-        raise TypeError(f"{kind.__name__} has no JSON form")
+        raise TypeError(
+            f"{kind.__name__} has no JSON form; convert it, or for a row of a database, pass its id"
+        )
     data = _dump_pydantic(kind, _adapter(kind), value)
     if rivals := _rivals_of_model(kind):
         data, read = read_back(value, data, _adapter(kind).validate_json)

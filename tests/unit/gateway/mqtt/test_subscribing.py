@@ -42,7 +42,7 @@ class Client:
         self._reader = Reader(1000, V5)
         self._answers: asyncio.Queue[Packet] = asyncio.Queue()
         self.messages: asyncio.Queue[Packet] = asyncio.Queue()
-        pool = SessionPool(None, SimpleNamespace(owns=lambda _: False), background)
+        pool = SessionPool(SimpleNamespace(share=None), SimpleNamespace(owns=lambda _: False), background)
         retained = {"r": [Message.of(Publish("r", b"x", 1, retain=True), "", 0)]}
         pool._retained = SimpleNamespace(matching=lambda name: retained.get(name, ()))
         pool._log = SimpleNamespace(current_offsets=tuple)
@@ -58,6 +58,8 @@ class Client:
     def write(self, data: bytes) -> None:
         for packet in self._reader.feed(data):
             (self.messages if isinstance(packet, Publish) else self._answers).put_nowait(packet)
+
+    def charge_to(self, share: None) -> None: ...
 
     def regulate(self, *_: int, is_busy: bool) -> None: ...
 

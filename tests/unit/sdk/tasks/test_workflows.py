@@ -141,7 +141,8 @@ def test_a_step_whose_result_is_not_stored_says_so(app):
     job = body.enqueue()
     assert job.result() is None
     (step,) = job.info().steps
-    assert (step.state, step.error) == ("done", "its result is not stored: object has no JSON form")
+    assert step.state == "done"
+    assert step.error.startswith("its result is not stored: object has no JSON form")
 
 
 def test_a_sleep_into_the_past_returns_at_once(app, millpond_tasks):
