@@ -15,6 +15,7 @@ import grpc.aio
 from millpond._core.consumer.cursor import FetchAsk, FetchFrom
 from millpond._local.ports import free_ports
 from millpond.v1 import admin_pb2, errors_pb2, fetch_pb2, metadata_pb2, offsets_pb2
+from millpond.wire.cluster_id import CLUSTER_ID_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import MillpondError, TopicExists
 from millpond.wire.feature_levels import FEATURE_LEVEL
 from tests.support.fakes.leader import TOPIC_ID, Leader, Log
@@ -122,6 +123,11 @@ class ScriptedBroker:
         self._server.add_insecure_port(self.address)
         await self._server.start()
 
+    async def _check_cluster(self, context: Any) -> None:
+        if dict(context.invocation_metadata()).get(CLUSTER_ID_KEY, "") not in ("", self.cluster_id.hex()):
+            metadata = ((OTHER_CLUSTER_KEY, self.cluster_id.hex()),)
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "another cluster", metadata)
+
     def _more_services(self) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
         return {}
 
@@ -184,6 +190,7 @@ class ScriptedBroker:
         if self.stalled:
             await asyncio.sleep(3600)
         self.described += request.topics
+        await self._check_cluster(context)
         if self.refuses is not None:
             await _refuse(context, self.refuses)
         if "." not in request.topics:
@@ -197,6 +204,7 @@ class ScriptedBroker:
         self, request: admin_pb2.CreateTopicRequest, context: Any
     ) -> admin_pb2.TopicResponse:
         """Does it, and the answer is lost; a repetition finds the topic there."""
+        await self._check_cluster(context)
         if self.topics:
             exists = detail_of(TopicExists(topic=request.name)).SerializeToString()
             metadata = (("millpond-error-bin", exists),)

@@ -11,7 +11,11 @@ from millpond.testing import LocalCluster
 from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from tests.support.history import SOURCES
 
-PROGRAM = "import sys; sys.path[:0] = {paths!r}; from millpond_broker.app import main; sys.exit(main())"
+PROGRAM = (
+    "import os, sys; sys.path[:0] = {paths!r}; os.environ['PYTHONPATH'] = os.pathsep.join({paths!r});"
+    "from millpond_broker.app import main; sys.exit(main())"
+)
+"""Runs an earlier broker, whose child processes run its own code too."""
 
 
 class UpgradedCluster(LocalCluster):

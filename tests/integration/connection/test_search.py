@@ -1,7 +1,4 @@
-"""A client finds its cluster past dead addresses, and never changes it in silence (rules N1 and N2).
-
-Scripted brokers ignore the cluster that a call names, as those of earlier versions do.
-"""
+"""A client finds its cluster past dead addresses, and never changes it in silence (rules N1 and N2)."""
 
 import asyncio
 import socket
@@ -218,6 +215,8 @@ async def test_a_foreign_bootstrap_address_that_was_down_at_first_is_not_followe
     async def ask(link):
         if link.address not in answers:
             raise ClusterUnavailable(tried={link.address: Unreached.REFUSED})
+        if answers[link.address] != OURS and link is connection.link(link.address):  # it names our cluster
+            raise ClusterUnavailable(tried={link.address: Unreached.OTHER_CLUSTER})
         return answers[link.address]
 
     async with millpond.connect(one) as client:

@@ -9,6 +9,7 @@ import grpc
 import pytest
 
 import millpond
+from millpond._streams.notices import ALIVE
 from millpond._transport.gateways import writing
 from millpond.errors import BrokerNotReady, ClusterUnavailable, NotLeader, Outcome
 from millpond.testing import LocalCluster
@@ -52,11 +53,13 @@ class SilentLeader(ScriptedBroker):
     received = 0
 
     def _more_services(self):
-        async def produce(requests, _context):
+        async def produce(requests, context):
+            await context.write(ALIVE)
             async for request in requests:
-                self.received += len(request.batches)
+                if not request.startswith(b"\0"):  # a notice
+                    self.received += len(ProduceRequest.FromString(request).batches)
 
-        handler = grpc.stream_stream_rpc_method_handler(produce, ProduceRequest.FromString)
+        handler = grpc.stream_stream_rpc_method_handler(produce)
         return {"ProduceService": {"Produce": handler}}
 
 

@@ -98,7 +98,7 @@ def test_a_project_that_does_not_use_it_loads_nothing_of_it(project: pytest.Pyte
             assert ours == {
                 "millpond", "millpond._platform.lazy", "millpond.testing", "millpond.testing.plugin",
                 "millpond.testing._environment", "millpond.wire", "millpond.wire.records.record",
-                "millpond._platform", "millpond.wire.records",
+                "millpond._platform", "millpond.wire.records", "millpond.testing._addresses",
             }
             assert not {"grpc", "google.protobuf", "crc32c", "http.client"} & set(sys.modules)
         """

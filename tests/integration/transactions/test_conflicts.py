@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from contextvars import Context
 from dataclasses import make_dataclass, replace
 
 import pytest
@@ -106,7 +107,7 @@ async def test_other_keys_and_tables_that_are_only_read_cause_no_conflict(client
             for _ in range(5):
                 async with producer.transaction() as transaction:
                     prices.get(b"tea")
-                    await prices.set(b"tea", key)
+                    await asyncio.create_task(prices.set(b"tea", key), context=Context())  # outside it
                     transaction.set(table, key, table.get(key, 0) + 1)
 
     await asyncio.gather(*(count(*each, b"%d" % number) for number, each in enumerate(rivals)))

@@ -457,8 +457,8 @@ class Admin(
             not settings.keys().isdisjoint(("retention_ms", "retention_bytes"))
             and "cleanup_policy" not in unset
         ):
-            current = await self.describe_topic(name, timeout=timeout)
-            check_retention({"cleanup_policy": current.config["cleanup_policy"], **settings})
+            for current in await calls.describe(self._connection, (name,), deadline):
+                check_retention({"cleanup_policy": current.config["cleanup_policy"], **settings})
         topic = await calls.alter_topic(
             self._connection,
             name,
