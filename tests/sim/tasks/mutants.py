@@ -172,7 +172,7 @@ ORDER_MUTANTS = {
     "a chain of waits counts as a cycle": Mutant(
         ordered.NO_CYCLE, deadlocks._search, "node.key == JOB + waiter", "node.ticket"
     ),
-    "a job that waits gives up its lock": Mutant(ordered.LOCKED, Lock.admits, "return False", "pass"),
+    "a job that waits gives up its lock": Mutant(ordered.LOCKED, Lock.blocker, "return holder", "pass"),
     "a check drops a lent ticket": Mutant(ordered.LENT, ordering.turn, 'it.state == "lent"', "False"),
     "a ticket without a job stays": Mutant(
         ordered.ENDS, ordering.turn_answered, "_remove(change, key, command.ticket)", "pass"
