@@ -59,7 +59,9 @@ async def commit_after_an_abort(client, message):
 @pytest.mark.parametrize("settle", [ack, leave_block, fail_in_block, commit_after_an_abort])
 def test_an_invalid_message_is_dead_lettered_if_its_error_was_not_checked(settle):
     async def scenario(client, _producer):
-        async with client.worker("jobs", group="g", value_deserializer=int, stop="end") as worker:
+        async with client.worker(
+            "jobs", group="g", value_deserializer=int, on_bad_record="deliver", stop="end"
+        ) as worker:
             async for message in worker:
                 await settle(client, message)
         assert await dead_letters(client) == [b"two"]
@@ -70,7 +72,9 @@ def test_an_invalid_message_is_dead_lettered_if_its_error_was_not_checked(settle
 @pytest.mark.parametrize("settle", [ack, leave_block, commit_after_an_abort])
 def test_a_program_that_checks_the_error_can_acknowledge_an_invalid_message(settle):
     async def scenario(client, _producer):
-        async with client.worker("jobs", group="g", value_deserializer=int) as worker:
+        async with client.worker(
+            "jobs", group="g", value_deserializer=int, on_bad_record="deliver"
+        ) as worker:
             (message,) = await worker.poll(timeout=10)
             assert message.error is not None
             await settle(client, message)
