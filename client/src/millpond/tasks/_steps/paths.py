@@ -213,7 +213,8 @@ class Path:
             f"its step {name!r} is new, but the replay has not reached the stored step {first!r}. "
             f"If the code has changed, first call current().patched(old={old!r}, new={new!r}) for a renamed "
             f"step, patched(new={new!r}) for an added one, or patched(old={old!r}) for a removed one. "
-            f"Otherwise, compute {what} in a step, and sort sets before looping over them"
+            f"Otherwise, compute {what} in a step, sort sets before looping over them, and let branches "
+            "reach a semaphore in the same order in each pass"
         )
 
 
