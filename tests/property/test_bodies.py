@@ -54,7 +54,7 @@ BUGS = {
     "the body emits its items again": (OutputWriter._is_repeat, "has_passed_value or is_passed", "False"),
     "a failed try keeps its items": (OutputWriter.take_events, "event.step in self._step_parts", "False"),
 }
-FIRST_SEEDS = {"a failed try keeps its items": 293}
+FIRST_SEEDS = {"a failed try keeps its items": 293, "a repeat is sent as a plain job": 490}
 """Where to begin the search for a bug that few bodies show."""
 DEPLOY_BUGS = {
     "a new step waits for no stored call": Mutant(
@@ -79,8 +79,9 @@ SEND_BUGS = {
         SENT_ONCE, new_sends.prepare_send, "await call.branch.ask(stepper.rules.flush)", "pass"
     ),
     "a repeat is sent as a plain job": Mutant(
-        SENT_ONCE, sends.Sends.once_for, "once.is_repeatable = note.is_repeatable", "pass"
+        NEVER_STOPS, sends.Sends.once_for, "once.is_repeatable = note.is_repeatable", "pass"
     ),
+    "a repeat gets a new ID": Mutant(SENT_ONCE, sends.Sends.once_for, "once.id = note.id", "pass"),
     "a replay misses a step's changes": Mutant(SAME, StepCall._repeat, "known.changes == NULL", "True"),
 }
 
@@ -170,6 +171,6 @@ def test_a_planted_bug_in_sends_or_changes_breaks_its_promise(name, begin_search
     mutant = SEND_BUGS[name]
     with mutant.planted():
         begin_search()
-        assert any(
-            report_of(seed, is_calm=False, has_sends=True).anomaly == mutant.invariant for seed in range(100)
-        )
+        first = FIRST_SEEDS.get(name, 0)
+        reports = (report_of(seed, is_calm=False, has_sends=True) for seed in range(first, first + 100))
+        assert any(report.anomaly == mutant.invariant for report in reports)

@@ -179,9 +179,7 @@ async def test_a_table_that_ends_while_set_waits_does_not_say_that_nothing_was_w
         slow.transaction(),
     ):
         await slow.send(names.table, b"holds it up", key=b"n")
-        setting = asyncio.create_task(
-            table.set(b"n", b"written"), context=Context()
-        )  # outside it
+        setting = asyncio.create_task(table.set(b"n", b"written"), context=Context())  # outside it
         while (await anext(log)).value != b"written":
             pass
         await table.close()
