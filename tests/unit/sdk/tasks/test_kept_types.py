@@ -14,7 +14,6 @@ from typing import Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-import numpy as np
 import pydantic
 import pytest
 from msgspec import Raw, json
@@ -107,6 +106,7 @@ def test_a_value_keeps_its_type_where_the_annotation_is_open(app, kind, wrap, va
 
 
 def test_an_array_of_one_number_stays_an_array(app):
+    np = pytest.importorskip("numpy")
     assert [type(each) for each in on_each_way(app, Any, np.array([0.5]))] == [np.ndarray] * 6
 
 
