@@ -160,6 +160,8 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     """For a call of the body's own branch: a checksum of its function or its children's task, or else 1. It
     is 0 for other branches, and in histories from before feature level 27.
     """
+    marks: tuple[int, ...] = ()
+    """For a call of another branch: checksums of its asyncio task, and of that task's ancestors."""
     changes: Raw = NULL
     """For a function: what it has changed in the objects that it was given."""
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
 from itertools import count
 
 import anyio
 import pytest
 
 from millpond.tasks import App, JobCancelled, JobFailed, Prepared, current
+from millpond.tasks._steps import call, turns
 
 DAY = 86_400
 
@@ -260,37 +262,75 @@ def test_concurrent_branches_cannot_share_a_numbered_name(app, how):
     assert job.info().state == ("failed" if how in ("at once", "one is late") else "done")
 
 
-@pytest.mark.parametrize("is_reversed", [False, True])
-def test_a_replay_keeps_to_a_semaphore_and_stops_if_that_rules_out_the_stored_order(
-    app, millpond_tasks, ran, is_reversed
-):
-    passes, running = [], []
+@dataclass
+class Letter:
+    number: int
 
-    async def mail(number):
-        running.append(number)
-        await asyncio.sleep(0)
-        ran.append((number, len(running)))
-        running.remove(number)
 
-    async def limited(permits, number):
-        async with permits:
-            await current().astep(f"mail {number}", mail, number)
-            await current().asleep(f"rest {number}", 60)
+async def in_task_group(*coroutines):
+    async with asyncio.TaskGroup() as group:
+        for coroutine in coroutines:
+            group.create_task(coroutine)
 
-    @app.task
-    async def mail_all() -> None:
-        passes.append(1)
-        permits = asyncio.BoundedSemaphore(2)
-        numbers = range(6)[:: -1 if is_reversed and passes[1:] else 1]
-        await asyncio.gather(*(limited(permits, number) for number in numbers))
 
-    job = mail_all.enqueue()
-    for _ in range(2 if is_reversed else 5):
-        millpond_tasks.drain()
-        millpond_tasks.advance(60)
-    assert job.info().state == ("retrying" if is_reversed else "done")
-    assert sorted(number for number, _ in ran) == list(range(2 if is_reversed else 6))
-    assert max(at_once for _, at_once in ran) == 2
+async def as_they_complete(*coroutines):
+    for future in asyncio.as_completed(coroutines):
+        await future
+
+
+@pytest.fixture
+def mail_all(app, millpond_tasks, ran, monkeypatch):
+    """Runs six branches under a semaphore of two. Each pass starts them in another order."""
+    monkeypatch.setattr(turns, "GAP_SECONDS", 0.02)
+
+    def run(run_all, verb_in_pass=lambda _: "mail"):
+        passes, running = [], []
+
+        async def mail(number):
+            running.append(number)
+            await asyncio.sleep(0)
+            ran.append((number, len(running)))
+            running.remove(number)
+
+        async def limited(permits, letter):
+            async with permits:
+                name = f"{verb_in_pass(len(passes))} {letter.number}"
+                await asyncio.create_task(current().astep(name, mail, letter.number))
+            await current().asleep(f"rest {letter.number}", 60)
+
+        async def holding(permits, letter):
+            async with permits:
+                await limited(nullcontext(), letter)
+
+        @app.task
+        async def body() -> None:
+            passes.append(1)
+            permits = asyncio.BoundedSemaphore(2)
+            numbers = range(6)[:: 1 if len(passes) % 2 else -1]
+            await run_all(*(holding(permits, Letter(number)) for number in numbers))
+
+        job = body.enqueue()
+        for _ in range(8):
+            millpond_tasks.drain()
+            if job.info().state != "scheduled":
+                break
+            millpond_tasks.advance(60)
+        assert max(at_once for _, at_once in ran) == 2
+        return job.info().state, sorted(number for number, _ in ran)
+
+    return run
+
+
+@pytest.mark.parametrize("run_all", [asyncio.gather, in_task_group, as_they_complete])
+def test_branches_may_reach_a_semaphore_in_another_order(mail_all, run_all):
+    assert mail_all(run_all) == ("done", list(range(6)))
+
+
+@pytest.mark.parametrize("first_renamed", [2, 3])
+def test_a_renamed_step_under_a_semaphore_does_not_run_again(mail_all, monkeypatch, first_renamed):
+    monkeypatch.setattr(call, "BRANCH_SECONDS", 0.5)
+    state, mailed = mail_all(asyncio.gather, lambda number: "mail" if number < first_renamed else "send")
+    assert (state, mailed) == ("retrying", sorted(set(mailed)))
 
 
 def test_one_branch_may_number_steps_within_wait_for(app):

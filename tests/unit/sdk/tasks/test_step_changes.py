@@ -384,6 +384,41 @@ def test_an_array_is_restored_and_a_data_frame_stops_the_job_that_uses_it(app):
         report.enqueue("itself").result()
 
 
+class Checkout:
+    def __init__(self):
+        self.payment, self.token, self.uses = None, None, 0
+
+    def pay(self):
+        self.payment = f"payment {self.uses}"
+
+    def ship(self):
+        return f"paid by {self.payment}"
+
+    def post(self):
+        if not self.uses:
+            self.token = f"token {self.uses}"
+        self.uses += 1
+        return self.header
+
+    @property
+    def header(self):
+        return len(self.token)
+
+
+def test_a_string_that_a_method_only_assigns_is_no_renewal(app):
+    @app.task
+    def body(first: str, second: str) -> object:
+        checkout = Checkout()
+        current().step("first", getattr(checkout, first))
+        current().sleep("nap", 60)
+        return current().step("second", getattr(checkout, second))
+
+    assert body.enqueue("post", "post").result() == 7
+    with pytest.raises(JobFailed) as caught:
+        body.enqueue("pay", "ship").result()
+    assert caught.value.type == "InvalidRecord"
+
+
 class Bank:
     def __init__(self, attribute="token"):
         self.attribute, self.valid_until = attribute, 0

@@ -126,8 +126,8 @@ class Pass:
         """
         self._attempt = attempt
         self._is_redelivery = is_redelivery
-        self._begun: dict[str, tuple[int, int]] = {}
-        """The steps that the body has called, each with its `Entry.after` and `Entry.callee`."""
+        self._begun: dict[str, tuple[int, int, tuple[int, ...]]] = {}
+        """The steps that the body has called, each with its `Entry.after`, `callee` and `marks`."""
         self._new_steps = 0
         """How many of the called steps the history did not have."""
         self._stored_steps = 0
@@ -298,7 +298,9 @@ class Pass:
         stored = (entry for entry in self.history.steps.values() if entry.kind == "message")
         return bool(self._taken_messages) or any(entry.state == "done" for entry in stored)
 
-    def begin(self, name: str, kind: Kind, after: int = 0, callee: int = 0) -> Entry | None:
+    def begin(
+        self, name: str, kind: Kind, after: int = 0, callee: int = 0, marks: tuple[int, ...] = ()
+    ) -> Entry | None:
         """Note that the body calls a step. Returns the step's outcome, its held failure or the start of its
         wait, and None if the step has to begin.
 
@@ -311,7 +313,7 @@ class Pass:
             if kind == "signal":
                 advice = "to wait for the same thing again, use `receive_message` with a channel"
             raise InvalidRequest(reason=f"the step {name!r} comes twice; {advice}")
-        self._begun[name] = after, callee
+        self._begun[name] = after, callee, marks
 
         known = self.history.steps.get(name)
         if known is None and not RUN_MARKER.search(name):
@@ -530,8 +532,8 @@ class Pass:
         name = entry.name
         known = self._waiting.get(name) or self.history.waits.get(name)
         if known is None or entry.tries > known.tries:
-            after, callee = self._begun[name]
-            known = replace(entry, after=after, callee=callee)
+            after, callee, marks = self._begun[name]
+            known = replace(entry, after=after, callee=callee, marks=marks)
             self.pending.append(known)
         elif (corrected := self._by_right_clock(known, entry.at_ms)) is not None:
             known = corrected

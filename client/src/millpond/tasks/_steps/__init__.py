@@ -21,12 +21,13 @@ The modules, from the outside in:
 - `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
 - `timers`, `expiries`: the timers that a body sets on its event loop, and their places among the outcomes.
 - `stepper`: what all calls of a pass share, with `failures`, `order` and `activity`.
-- `paths`: whether a body has left the path that earlier passes have stored.
+- `paths`, `lineage`: whether a branch has left the path that earlier passes have stored.
 - `sends`, `new_sends`: the jobs and messages that a body sends outside steps.
 - `numbering`: names for steps that come several times.
 - `emitting`: the job's output, which is stored in the background and before each outcome.
 - `undoing`: which calls of a cancelled job run, and how that job ends.
-- `changes`, `replaying`, `contents`: what a function has changed in its arguments, as stored data, and back.
+- `changes`, `change_format`, `replaying`: what a function has changed in its arguments, as data, and back.
+- `reach`, `contents`, `step_code`: the objects that a function gets, their parts, and what its code uses.
 - `children`, `digests`: which child belongs to which call.
 - `results`, `errors`, `placeholders`: results and exceptions as stored data, and back.
 - `branches`: what private parts of asyncio tell about a job's tasks.

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.tasks._raised import running_branch, running_step
+from millpond.tasks._steps.lineage import marks_of
 
 T = TypeVar("T")
 
@@ -140,8 +141,10 @@ def _is_of_program(frame: FrameType, package: str) -> bool:
     return not (module == "millpond" or frame.f_code.co_filename.startswith(LIBRARIES))
 
 
-def has_branch_at_lock(job: object) -> bool:
-    return any(frame.f_code.co_qualname in _LOCKS for task in tasks_of(job) for frame in frames_of(task))
+def marks_at_locks(job: object) -> list[tuple[int, ...]]:
+    """Return the `lineage` of each branch that waits at a lock or a queue."""
+    places = {task: {frame.f_code.co_qualname for frame in frames_of(task)} for task in tasks_of(job)}
+    return [marks_of(_context_of(task)) for task, at in places.items() if at & _LOCKS and not at & _JOINS]
 
 
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:

@@ -33,9 +33,12 @@ from millpond.tasks._databases import open_transaction
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.running_steps import RunningFunction
-from millpond.tasks._steps.changes import ABSENT, Snapshot, StoredChanges, captured_values
+from millpond.tasks._steps.change_format import ABSENT
+from millpond.tasks._steps.changes import Snapshot, StoredChanges
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
+from millpond.tasks._steps.lineage import marks_of
 from millpond.tasks._steps.paths import NO_FUNCTION
+from millpond.tasks._steps.reach import captured_values
 from millpond.tasks._steps.replaying import Replay
 from millpond.tasks._steps.stepper import BRANCH_SECONDS, Stepper, Stop
 from millpond.tasks._values.classes import Unstorable
@@ -115,6 +118,9 @@ class Branch(Protocol):
 
     async def pause_for_others(self, skipped: Entry, quiet_s: float) -> Others:
         """Wait briefly, and say whether another branch may still make the `skipped` call."""
+
+    def marks_at_locks(self) -> set[int]:
+        """Return the `lineage` marks of the branches that wait at a lock or a queue."""
 
     def offset_ms(self) -> int:
         """Return how long ago the pass made its first call on this event loop; 0 in a thread."""
@@ -198,6 +204,7 @@ class StepCall:
         self.branch = branch
         self.callee = NO_FUNCTION
         """Its `Entry.callee`, if the body's own branch makes it."""
+        self._marks = () if branch.is_body else marks_of()
         self.follows_refusal = stepper.has_refused and stepper.undoing.is_known_to(branch)
         """Whether the branch may have got JobCancelled before this call."""
         self.code: object = None
@@ -262,7 +269,7 @@ class StepCall:
                 await branch.ask(self._rules.load)
             stepper.environment.sends.begin_steps(self._rules)
             self._after = stepper.order.delivered
-            known = stepper.begin(self.name, self.kind, self._after, self.callee)
+            known = stepper.begin(self.name, self.kind, self._after, self.callee, self._marks)
             if check is not None:
                 check()
             try:
@@ -443,14 +450,23 @@ class StepCall:
             if activity.active > stepper.path.held_calls or activity.changes != changes:
                 quiet_s = 0.0
                 continue
-            # This branch may hold the lock, after a retry of a step in one of its own asyncio tasks.
-            if others == "at locks" and stepper.skipped(self._latest_turn) is None:
+            if others == "at locks" and self._may_overtake(position):
                 return
             quiet_s += CATCH_UP_POLL_SECONDS
             if others != "busy" and any(map(stepper.path.is_added, list(self._rules.waits))):
                 stepper.suspend()  # the stored calls may come after that wait
             if others == "idle" or quiet_s > patience_s:
                 self._leave_path(skipped, position)
+
+    def _may_overtake(self, position: int) -> bool:
+        """Whether the stored calls ahead are those of branches at a lock, which this branch may hold."""
+        ahead = self.stepper.path.ahead(position)
+        at_locks = self.branch.marks_at_locks()
+        own, others = set(self._marks) - at_locks, at_locks.difference(self._marks)
+        if any(own.intersection(entry.marks) for entry in ahead):
+            return False
+        # After a retry of a step in one of its own asyncio tasks, a branch is further than its position.
+        return all(entry.after < self._latest_turn or others.intersection(entry.marks) for entry in ahead)
 
     def _leave_path(self, skipped: Entry, position: int) -> NoReturn:
         reason = self.stepper.path.why_stopped(self.name, skipped, position)
@@ -473,6 +489,7 @@ class StepCall:
             overlaps=overlaps,
             offset_ms=self._offset_ms,
             callee=self.callee,
+            marks=self._marks,
         )
 
     def _add(self, entry: Entry) -> None:

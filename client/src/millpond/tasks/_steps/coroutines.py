@@ -291,9 +291,12 @@ class TaskBranch:
             return "busy"
         busy = await branches.busy_branches(self._on_loop.job, stepper.environment.package)
         if busy.beside_locks is not None:
-            is_at_lock = quiet_s > LOCK_SECONDS and branches.has_branch_at_lock(self._on_loop.job)
+            is_at_lock = quiet_s > LOCK_SECONDS and branches.marks_at_locks(self._on_loop.job)
             return "at locks" if is_at_lock else "busy"
         return "idle" if busy.any is None else "at locks"
+
+    def marks_at_locks(self) -> set[int]:
+        return set[int]().union(*branches.marks_at_locks(self._on_loop.job))
 
     # --- timeouts of the event loop ---------------------------------------------------------------------
 

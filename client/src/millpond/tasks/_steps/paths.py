@@ -170,6 +170,11 @@ class Path:
         moved = None if callee == NO_FUNCTION else self._last_unreached(callee, 0)
         return moved or self._last_unreached(0, position)
 
+    def ahead(self, position: int) -> list[Entry]:
+        """Return all unreached calls that were first made after the turn `position`."""
+        stored = list(self._rules.history.steps.values())
+        return [entry for entry in stored if position <= entry.after and not self._is_settled(entry.name)]
+
     def _last_unreached(self, key: int | None, position: int) -> Entry | None:
         if self._unreached is None:
             stacks = defaultdict[int | None, list[Entry]](list)
@@ -204,17 +209,15 @@ class Path:
 
     def why_stopped(self, name: str, skipped: Entry, position: int) -> str:
         """Say why a new step must not begin, and how to declare the change."""
-        stored = sorted(self._rules.history.steps.values(), key=attrgetter("after"))
-        ahead = (it.name for it in stored if position <= it.after and not self._is_settled(it.name))
-        first = skipped.name if skipped.after < position else next(ahead, skipped.name)
+        ahead = [] if skipped.after < position else self.ahead(position)
+        first = min(ahead, key=attrgetter("after"), default=skipped).name
         old, new = (RUN_MARKER.sub("*", each) for each in (first, name))
         what = "an agent's prompt and deps" if new != name else "whatever decides the body's path"
         return (
             f"its step {name!r} is new, but the replay has not reached the stored step {first!r}. "
             f"If the code has changed, first call current().patched(old={old!r}, new={new!r}) for a renamed "
             f"step, patched(new={new!r}) for an added one, or patched(old={old!r}) for a removed one. "
-            f"Otherwise, compute {what} in a step, sort sets before looping over them, and let branches "
-            "reach a semaphore in the same order in each pass"
+            f"Otherwise, compute {what} in a step, and sort sets before looping over them"
         )
 
 

@@ -13,21 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from millpond._jobs.history import Entry
 from millpond.tasks._steps import contents
-from millpond.tasks._steps.changes import (
-    ABSENT,
-    Change,
-    Part,
-    Path,
-    arguments_of,
-    decode_changes,
-    is_same,
-    label_of,
-    literals_of,
-    mark_of,
-    nodes_of,
-)
+from millpond.tasks._steps.change_format import ABSENT, Change, Part, Path, decode_changes, label_of, mark_of
+from millpond.tasks._steps.changes import is_same
 from millpond.tasks._steps.contents import Form, Parts, form_of
 from millpond.tasks._steps.placeholders import placeholder
+from millpond.tasks._steps.reach import arguments_of, nodes_of
+from millpond.tasks._steps.step_code import literals_of
 from millpond.tasks._values.classes import ClassMissing, Unstorable
 from millpond.tasks._values.restoring import restored_value
 from millpond.tasks._values.shape import decode_shape
@@ -36,7 +27,7 @@ from millpond.tasks._values.storing import stored_value
 if TYPE_CHECKING:
     from millpond.tasks._steps.stepper import Stepper
 
-_ADVICE: Final = "Let the step return the value. If the object is a client, make the step its own method"
+_ADVICE: Final = "Let the step return the value. If a client renews its token, make the step its own method"
 
 
 class Replay:

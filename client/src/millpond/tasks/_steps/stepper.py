@@ -28,11 +28,12 @@ from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks._rules.running_steps import running_key
 from millpond.tasks._steps import paths
 from millpond.tasks._steps.activity import Activity
-from millpond.tasks._steps.changes import Globals, moments_after
+from millpond.tasks._steps.change_format import moments_after
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.errors import Doubt
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
+from millpond.tasks._steps.reach import Globals
 from millpond.tasks._steps.sends import Sends
 from millpond.tasks._steps.undoing import Undoing, Unwinding
 from millpond.tasks.session import AppSession, Work
@@ -257,14 +258,14 @@ class Stepper:
         if not is_cleaning_up and threading.get_ident() not in self._suspended_threads:
             self._has_cut_off_thread = True
 
-    def begin(self, name: str, kind: Kind, after: int, callee: int) -> Entry | None:
+    def begin(self, name: str, kind: Kind, after: int, callee: int, marks: tuple[int, ...]) -> Entry | None:
         """Note that a step is called, and return what is stored about it. `after`: the latest turn that the
         body has got.
         """
         self.check()
         try:
             with self._lock:
-                known = self.rules.begin(name, kind, after, callee)
+                known = self.rules.begin(name, kind, after, callee, marks)
         except InvalidArguments as error:
             self.end(Stop("unfit", error))
         except InvalidRequest as error:

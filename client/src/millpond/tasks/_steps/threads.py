@@ -85,6 +85,9 @@ class ThreadBranch:
         longest_s = math.inf if self._stepper.session.has_real_time else SECONDS_IN_TESTS
         return "busy" if quiet_s < (longest_s if may_have_threads else QUIET_SECONDS) else "idle"
 
+    def marks_at_locks(self) -> set[int]:
+        return set()
+
     def offset_ms(self) -> int:
         return 0
 

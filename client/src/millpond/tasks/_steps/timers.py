@@ -5,7 +5,7 @@ hook there, so this module wraps the two on the loop's object. A timer is the bo
 job, outside any call of a step. All other timers pass unchanged.
 
 A timer that has run beside a call is queued in `Timers` when it is due. The body's other timers just fire,
-unless they would overtake a queued one.
+unless they would overtake a queued one. `create_task` is wrapped too, for `lineage`.
 
 The loops of asyncio and uvloop can be wrapped. With one that cannot, the worker warns at its start.
 """
@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from millpond.tasks._raised import running_job
+from millpond.tasks._steps.lineage import start_marked
 
 T = TypeVar("T")
 
@@ -232,6 +233,7 @@ def _wrap(loop: Any) -> _WrappedLoop:
     wrapped = _wrapped_loops[loop] = _WrappedLoop(WeakValueDictionary(), [])
     plain_call_at = loop.call_at
     plain_call_later = loop.call_later
+    plain_create_task = loop.create_task
 
     def timers_for(context: Context | None) -> Timers | None:
         job = running_job.get() if context is None else context.get(running_job)
@@ -254,7 +256,13 @@ def _wrap(loop: Any) -> _WrappedLoop:
         timer = Timer(timers, delay, loop.time() + delay, partial(callback, *args), context)
         return timers.add(timer, plain_call_later(delay, timer, context=Context()))
 
+    def create_task(coro: Any, **options: Any) -> Any:
+        if timers_for(None) is None:
+            return plain_create_task(coro, **options)
+        return start_marked(plain_create_task, coro, **options)
+
     try:
+        loop.create_task = create_task
         loop.call_at = call_at
         loop.call_later = call_later
     except (AttributeError, TypeError):
