@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -86,6 +86,8 @@ class QueueSettings:
     """Which messages the queue gets (rule Q21); empty: all."""
     give_up_after_ms: int | None = None
     """A failure is final this long after the first delivery (rule Q5)."""
+    paused_keys: Mapping[int, bytes] = field(default_factory=dict, hash=False, repr=False)
+    """The keys whose messages are not leased, by their `order_key` (rule Q25)."""
 
 
 DEFAULTS: Final = QueueSettings()

@@ -15,6 +15,7 @@ from millpond.wire.errors import CorruptBatch
 from millpond.wire.records.batch import Batch, declared_body_bytes, decode_batch_parts
 from millpond.wire.records.compacted import keys_of
 from millpond.wire.records.header import Attributes
+from millpond_broker.core.queues.deferred.keys import ORDER, key_of_kind
 
 KEY: Final = "key"
 """The source for the record's key. Records without one share a key."""
@@ -90,6 +91,11 @@ def hashed(
         hashes = [by_offset.get(offset, NO_RECORD) for offset in span]
     # The size is rounded up to a power of two, so that similar records share their `Note` when deferred.
     return RecordKeys(span.start, hashes, 1 << size_bytes.bit_length())
+
+
+def order_key(key: bytes) -> int:
+    """Return the number by which an ordered queue knows a record's key."""
+    return key_of_kind(ORDER, _hash(key))
 
 
 def own_key(offset: int) -> int:
