@@ -23,6 +23,7 @@ SAMPLES = {
     "ttl": 3600.0,
     "depth": 7,
     "order": "none",
+    "on_dead": "skip",
     "fair": "header:tenant",
     "filter": "header:type = order",
     "dead_letter": False,
@@ -126,7 +127,10 @@ def verdict(is_accepted):
 def test_the_declaration_its_types_and_the_broker_have_the_same_settings():
     assert QUEUE_SETTINGS.keys() == SAMPLES.keys() == QueueChanges.__annotations__.keys()
     assert QUEUE_SETTINGS.keys() == in_broker._SETTINGS.keys() - {"paused", "seen", "since", "abandoned"}
-    assert QUEUE_SETTINGS.keys() - {*in_broker.SECRETS} == QueueSettings.__annotations__.keys() - {"paused"}
+    assert QUEUE_SETTINGS.keys() - {*in_broker.SECRETS} == QueueSettings.__annotations__.keys() - {
+        "paused",
+        "paused_keys",
+    }
 
 
 def test_each_setting_is_set_changed_and_reset(queue):
@@ -206,6 +210,17 @@ def test_a_wrong_setting_is_refused_and_changes_nothing(queue):
     ):
         assert not queue.change(rate=3, **wrong), wrong
     assert queue.settings == before
+
+
+def test_on_dead_needs_an_order(queue):
+    assert queue.create(order="key", on_dead="pause")
+    assert not queue.change(order="none")
+    assert not queue.change(on_dead="drop")
+    assert (queue.settings.order, queue.settings.on_dead) == ("key", "pause")
+
+
+def test_a_queue_is_not_created_with_on_dead_and_no_order(queue):
+    assert not queue.create(order="none", on_dead="pause")
 
 
 def test_a_queue_is_not_created_with_a_wrong_setting(queue):

@@ -359,6 +359,13 @@ async def pause_and_resume(client):
     return await delivered(client)
 
 
+@row("paused_keys", {"high ready"})
+async def paused_keys(client):
+    await client.admin.alter_queue(*QUEUE, order="key")
+    await client.admin.pause_queue(*QUEUE, keys=[b"high ready"])
+    return {key.decode() for key in await client.admin.paused_keys(*QUEUE)}
+
+
 @row("alter_queue", READY)
 async def queue_ttl(client):
     """A delayed message's time to live starts when it is due."""

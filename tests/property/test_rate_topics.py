@@ -217,6 +217,15 @@ async def lease(client, queue):
     assert not await peeked(client, ["leased"])
 
 
+@row("paused_keys on_dead")
+async def keys_cannot_be_paused(client, queue):
+    with pytest.raises(InvalidRequest):
+        await client.admin.pause_queue(*queue, keys=[b"normal ready"])
+    with pytest.raises(InvalidConfig):
+        await client.admin.alter_queue(*queue, on_dead="pause")
+    assert await client.admin.paused_keys(*queue) == []
+
+
 @row("order")
 async def order(client, queue):
     with pytest.raises(InvalidConfig, match="give the task an order"):

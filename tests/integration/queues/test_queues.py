@@ -38,6 +38,8 @@ async def test_a_queue_is_there_once_its_first_worker_has_come(client: Client, m
         "fair": None,
         "filter": None,
         "give_up_after": None,
+        "on_dead": "skip",
+        "paused_keys": 0,
     }
     await admin.set_queue_defaults(f"{millpond_topic[:-1]}*")
     assert await admin.queue_defaults() == {}

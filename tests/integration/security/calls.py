@@ -161,6 +161,12 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
         topic=TOPIC, group=GROUP, set={"lease": "60000"}, may_create=True
     ),
     "AdminService/DeleteQueue": lambda _: admin_pb2.DeleteQueueRequest(topic=TOPIC, group=GROUP),
+    "AdminService/ChangePausedKeys": lambda _: admin_pb2.ChangePausedKeysRequest(
+        topic=TOPIC, group=GROUP, keys=[b"k"]
+    ),
+    "AdminService/ListPausedKeys": lambda _: admin_pb2.ListPausedKeysRequest(
+        topic=TOPIC, group=GROUP, limit=1
+    ),
     "AdminService/SetQueueDefaults": lambda _: admin_pb2.SetQueueDefaultsRequest(
         defaults=admin_pb2.QueueDefaults(pattern="acme.*", settings={"lease": "60000"})
     ),

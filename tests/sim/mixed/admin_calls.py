@@ -174,6 +174,10 @@ class AdminCaller(Program):
         await client.admin.purge(TOPIC, name)
         left = [each.record.offset for each in await client.admin.peek(TOPIC, name)]
         _check("whether a purged message is listed", ack.offset in left, False)
+        queue = TOPIC, f"{name}-ordered"
+        await client.admin.alter_queue(*queue, order="key", on_dead="pause")
+        await client.admin.pause_queue(*queue, keys=[b"acme"])
+        _check("the paused keys", await client.admin.paused_keys(*queue), [b"acme"])
 
     async def _check_reruns(self, client: Client, name: str) -> None:
         """Rules Q24 and Q10: no delay outlasts a retry, and a replay reopens a purged message."""

@@ -20,6 +20,7 @@ from millpond_broker.core.cluster.early_warnings import Use
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import (
     AddPartitions,
+    ChangePausedKeys,
     Command,
     CreateTopic,
     SetQueue,
@@ -27,6 +28,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.snapshot import topic_bytes
 from millpond_broker.core.metadata.topic_config import NOTE
+from millpond_broker.core.queues.paused_keys import PausedKeys
 
 TOPICS_BYTES_MAX: Final = 24 << 20
 """What all topics may take in a snapshot. The rest of a message is left for rights, and for what other
@@ -36,6 +38,8 @@ LETTERS_BYTES: Final = 4 << 20
 """Further room that only new dead-letter topics get, since failed jobs wait for them."""
 SETTING_CHARACTERS: Final = 32
 """Settings of a queue up to this length, such as its numbers, can always be changed."""
+PAUSED_KEY_BYTES: Final = 24
+"""What a paused key counts besides its base64. This also bounds the memory of very short keys."""
 
 
 class MetadataRoom:
@@ -52,14 +56,14 @@ class MetadataRoom:
         """Count a command for the length of the block. Raises InvalidRequest if there is no room for it."""
         size = 0
         if _is_growth(command, image):
-            size = len(ascii(command))  # an estimate of what it adds
+            size = _added_bytes(command)
         bytes_max = TOPICS_BYTES_MAX
         if _creates_dead_letters(command, image):
             bytes_max += LETTERS_BYTES
         if size and self._measure(image) + self._proposed_bytes + size > bytes_max:
             raise InvalidRequest(
-                reason=f"all topics with their notes and queues may take {TOPICS_BYTES_MAX >> 20} MiB"
-                " of metadata; delete some that are not used"
+                reason=f"all topics with their notes, queues and paused keys may take"
+                f" {TOPICS_BYTES_MAX >> 20} MiB of metadata; delete some that are not used"
             )
         self._proposed_bytes += size
         try:
@@ -77,9 +81,21 @@ class MetadataRoom:
         for topic_id, topic in image.topics.items():
             measured_topic, size = before.get(topic_id, (None, 0))
             if measured_topic is not topic:
-                size = topic_bytes(topic)
+                paused = [PausedKeys.of(it.paused_keys) for it in topic.queues.values() if it.paused_keys]
+                size = topic_bytes(topic) + sum(_paused_bytes(len(keys), keys.size_bytes) for keys in paused)
             self._sizes[topic_id] = topic, size
         return sum(size for _, size in self._sizes.values())
+
+
+def _added_bytes(command: Command) -> int:
+    """Estimate what a command adds."""
+    if isinstance(command, ChangePausedKeys):
+        return _paused_bytes(len(command.pause), sum(map(len, command.pause)))
+    return len(ascii(command))
+
+
+def _paused_bytes(count: int, key_bytes: int) -> int:
+    return count * PAUSED_KEY_BYTES + key_bytes * 4 // 3
 
 
 def _creates_dead_letters(command: Command, image: MetadataImage) -> bool:
@@ -98,7 +114,7 @@ def _is_growth(command: Command, image: MetadataImage) -> bool:
     match command:
         case CreateTopic():
             return not is_reserved_name(command.name) and command.name not in image.topic_ids
-        case AddPartitions():
+        case AddPartitions() | ChangePausedKeys(pause=(_, *_)):
             return True
         case SetTopicConfig() if command.topic_id in image.topics:
             current = dict(image.topics[command.topic_id].config_set)

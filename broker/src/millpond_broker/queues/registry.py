@@ -20,16 +20,19 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond.wire.jobs import celery_group_of, is_queue_of_app
+from millpond.wire.feature_levels import PAUSED_KEYS_LEVEL
+from millpond.wire.jobs import celery_group_of
 from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
 from millpond_broker.core.groups.state import WORKERS
-from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
+from millpond_broker.core.metadata.commands import ChangePausedKeys, DeleteQueue, SetQueue, SetQueueDefaults
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.metadata.queues import check_not_compacted
+from millpond_broker.core.queues.key_checks import check_order, check_pause
 from millpond_broker.core.queues.machine import DeleteProgress, Key, Loaded, LoadProgress
 from millpond_broker.core.queues.messages import Answer, Request
+from millpond_broker.core.queues.paused_keys import PausedKeys
 from millpond_broker.core.queues.rate_topics import (
     WEBHOOK_KEYS,
     copy_command,
@@ -41,6 +44,7 @@ from millpond_broker.core.queues.settings import (
     QueueSettings,
     changed,
     day_of,
+    is_task_queue,
     level_of,
     new_settings,
     over_fallbacks,
@@ -184,16 +188,40 @@ class QueueRegistry:
         image = self._metadata.image
         return image.topics.get(topic.topic_id, topic), image.version
 
+    async def change_paused_keys(self, name: str, group: str, keys: Sequence[bytes], *, pause: bool) -> int:
+        """Pause or resume keys of a queue (rule Q25). Returns the metadata version that has the change.
+
+        Raises UnknownTopic, UnknownGroup and InvalidRequest.
+        """
+        topic = self._find_queue(name, group)
+        if is_task_queue(name, group):
+            verb = "pause" if pause else "resume"
+            raise InvalidRequest(
+                reason=f"{name!r} is a queue of tasks, whose keys are job IDs."
+                f" Use `millpond tasks {verb} APP --order VALUE`"
+            )
+        is_supported = self._metadata.image.feature_level >= PAUSED_KEYS_LEVEL
+        if pause:
+            if not is_supported:
+                raise InvalidRequest(reason="keys can be paused once all brokers have been upgraded")
+            check_pause(name, group, topic.queues[group], keys)
+            await self._metadata.propose(ChangePausedKeys(topic.topic_id, group, pause=tuple(keys)))
+        elif is_supported:
+            await self._metadata.propose(ChangePausedKeys(topic.topic_id, group, resume=tuple(keys)))
+        return self._metadata.image.version
+
+    def paused_keys(self, name: str, group: str) -> PausedKeys:
+        """Return a queue's paused keys. Raises UnknownTopic and UnknownGroup."""
+        return PausedKeys.of(self._find_queue(name, group).queues[group].paused_keys)
+
     async def delete(self, name: str, group: str) -> int:
         """Remove a queue group and its progress. Return the version of the metadata without it. Raises
         UnknownTopic, UnknownGroup and InvalidRequest.
         """
-        topic = self._find_topic(name)
-        if group not in topic.queues:
-            raise UnknownGroup(group=group)
+        topic = self._find_queue(name, group)
         image = self._metadata.image
-        is_task_queue = (is_queue_of_app(name) and group == name) or celery_group_of(name) == group
-        if is_task_queue and not (image.role.is_read_only or topic.config.restoring):  # rule J20
+        has_jobs = is_task_queue(name, group) or celery_group_of(name) == group
+        if has_jobs and not (image.role.is_read_only or topic.config.restoring):  # rule J20
             raise InvalidRequest(
                 reason=f"{name!r} is a queue of tasks, so its finished and purged jobs would run again."
                 " Discard its jobs with `millpond queue purge`, or remove an app with `millpond tasks delete`"
@@ -242,6 +270,12 @@ class QueueRegistry:
         check_not_internal(topic_id)
         return image.topics[topic_id]
 
+    def _find_queue(self, name: str, group: str) -> TopicImage:
+        topic = self._find_topic(name)
+        if group not in topic.queues:
+            raise UnknownGroup(group=group)
+        return topic
+
     def _validate_settings(
         self, settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str] = ()
     ) -> None:
@@ -255,6 +289,7 @@ class QueueRegistry:
         for key in (*put, *unset):
             if self._metadata.image.feature_level < level_of(key):
                 raise InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
+        check_order(settings, put, unset)
         if WEBHOOK_KEYS.isdisjoint((*put, *unset)):
             return
         settings = changed(settings, tuple(put.items()), unset)

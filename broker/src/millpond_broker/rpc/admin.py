@@ -7,6 +7,7 @@ what it may not see. `rpc/server.py` registers the service.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any, Final
@@ -33,6 +34,8 @@ from millpond_broker.serving.docstrings import docstrings
 CHANGE_BYTES_MAX: Final = 512 << 10
 """The limit for requests that change metadata. Each becomes one entry of the metadata log, which may be twice
 as large."""
+REQUEST_KEYS_MAX: Final = 5000
+"""The most keys in a request about paused keys, or in its response. They take the event loop about 10 ms."""
 
 
 class AdminService:
@@ -65,6 +68,12 @@ class AdminService:
             "ListQueues": unary(admin_pb2.ListQueuesRequest, self._list_queues),
             "AlterQueue": unary(admin_pb2.AlterQueueRequest, self._alter_queue, CHANGE_BYTES_MAX),
             "DeleteQueue": unary(admin_pb2.DeleteQueueRequest, self._delete_queue, CHANGE_BYTES_MAX),
+            "ChangePausedKeys": unary(
+                admin_pb2.ChangePausedKeysRequest, self._change_paused_keys, CHANGE_BYTES_MAX
+            ),
+            "ListPausedKeys": unary(
+                admin_pb2.ListPausedKeysRequest, self._list_paused_keys, CHANGE_BYTES_MAX
+            ),
             "SetQueueDefaults": unary(
                 admin_pb2.SetQueueDefaultsRequest, self._set_queue_defaults, CHANGE_BYTES_MAX
             ),
@@ -246,6 +255,31 @@ class AdminService:
         version = await self._broker.queues().registry.delete(request.topic, request.group)
         return admin_pb2.QueuesChanged(version=version)
 
+    async def _change_paused_keys(
+        self, request: admin_pb2.ChangePausedKeysRequest
+    ) -> admin_pb2.QueuesChanged:
+        if len(request.keys) > REQUEST_KEYS_MAX:
+            raise InvalidRequest(reason=f"a request may have {REQUEST_KEYS_MAX} keys")
+        version = await self._broker.queues().registry.change_paused_keys(
+            request.topic, request.group, request.keys, pause=request.pause
+        )
+        return admin_pb2.QueuesChanged(version=version)
+
+    async def _list_paused_keys(
+        self, request: admin_pb2.ListPausedKeysRequest
+    ) -> admin_pb2.ListPausedKeysResponse:
+        if len(request.keys) > REQUEST_KEYS_MAX or not 1 <= request.limit <= REQUEST_KEYS_MAX:
+            raise InvalidRequest(
+                reason=f"a request may have {REQUEST_KEYS_MAX} keys, and needs a limit up to that"
+            )
+        paused = self._broker.queues().registry.paused_keys(request.topic, request.group)
+        keys = filter(paused.has, set(request.keys)) if request.keys else paused.all_keys()
+        if request.HasField("after"):
+            keys = filter(request.after.__lt__, keys)
+        return admin_pb2.ListPausedKeysResponse(
+            keys=heapq.nsmallest(request.limit, keys), version=self._broker.metadata().version
+        )
+
     async def _set_queue_defaults(
         self, request: admin_pb2.SetQueueDefaultsRequest
     ) -> admin_pb2.QueuesChanged:
@@ -256,10 +290,16 @@ class AdminService:
 
 def _check_order(image: MetadataImage, request: admin_pb2.AlterQueueRequest) -> None:
     """Reject an order for a queue of tasks. A standby and a restore copy what their source has stored."""
-    if request.set.get("order", "none") == "none" or not is_task_queue(request.topic, request.group):
-        return
     topic = image.topics.get(image.topic_ids.get(request.topic, b""))
-    if topic is not None and image.role.is_primary and not topic.config.restoring:
+    if topic is None or not is_task_queue(request.topic, request.group):
+        return
+    if topic.config.restoring or not image.role.is_primary:
+        return
+    if request.set.get("on_dead") == "pause":
+        raise InvalidConfig(
+            key="on_dead", reason='does not apply to a task queue; give the task on_failed="pause"'
+        )
+    if request.set.get("order", "none") != "none":
         reason = 'does not order the jobs of a task queue; give the task an order, such as order="{customer}"'
         raise InvalidConfig(key="order", reason=reason)
 
@@ -272,7 +312,7 @@ def _queue_message(image: MetadataImage, topic: TopicImage, group: str) -> admin
         main = main_topic_of(group)
         hidden = set(shown_pairs(source)) - _shown_settings(source, main, main).items()
         shown = dict(pair for pair in shown.items() if pair not in hidden)
-    return admin_pb2.Queue(topic=topic.name, group=group, settings=shown)
+    return admin_pb2.Queue(topic=topic.name, group=group, settings=shown, paused_keys=len(stored.paused_keys))
 
 
 def _shown_settings(

@@ -24,6 +24,7 @@ from millpond.wire.schedules import made_id
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.queues.paused_keys import PausedKeys
 from millpond_broker.core.queues.settings import to_pairs
 from millpond_broker.core.schedules.messages import Message
 from millpond_broker.queues.registry import REFUSED
@@ -55,7 +56,7 @@ class BackupService:
             "RestoreProgress": unary(pb.RestoreProgressRequest, self._restore_progress, MESSAGE_BYTES_MAX),
         }
 
-    async def _read_metadata(self, _request: pb.ReadMetadataRequest) -> pb.StoredMetadata:
+    async def _read_metadata(self, request: pb.ReadMetadataRequest) -> pb.StoredMetadata:
         current = self._broker.metadata()
         # A broker that serves the copy of a data directory has rewritten its metadata. Backups get the
         # original.
@@ -68,7 +69,8 @@ class BackupService:
             version=current.version,
             has_withdrawals=image.access.has_withdrawals or has_had_role,
             topics=map(_stored_topic, topics),
-            queues=_alter_queue_requests(topics),
+            queues=_alter_queue_requests(topics, with_paused_keys=request.with_paused_keys),
+            paused_keys=_stored_paused_keys(topics) if request.with_paused_keys else (),
             queue_defaults=[
                 QueueDefaults(pattern=pattern, settings=dict(to_pairs(settings)))
                 for pattern, settings in image.queue_defaults.items()
@@ -203,11 +205,23 @@ def _stored_topic(topic: TopicImage) -> pb.StoredTopic:
     return pb.StoredTopic(topic_id=topic.topic_id, request=request, earlier_settings=earlier)
 
 
-def _alter_queue_requests(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRequest]:
+def _alter_queue_requests(
+    topics: Iterable[TopicImage], *, with_paused_keys: bool
+) -> Iterator[AlterQueueRequest]:
     for topic in topics:
         for group, settings in topic.queues.items():
             pairs = {key: text for key, text in to_pairs(settings) if key not in REFUSED}
+            if settings.paused_keys and not with_paused_keys:  # the caller's copy must not deliver them
+                pairs["paused"] = "true"
             yield AlterQueueRequest(topic=topic.name, group=group, set=pairs, may_create=True)
+
+
+def _stored_paused_keys(topics: Iterable[TopicImage]) -> Iterator[pb.StoredPausedKeys]:
+    for topic in topics:
+        for group, settings in topic.queues.items():
+            if settings.paused_keys:
+                pages = PausedKeys.of(settings.paused_keys).pages()
+                yield pb.StoredPausedKeys(topic=topic.name, group=group, pages=pages)
 
 
 def _message_to_schedule(message: Message) -> schedules_pb2.MessageToSchedule:

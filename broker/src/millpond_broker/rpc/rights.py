@@ -156,6 +156,8 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
             note="`depth` can stop producers: administer the topic",
         ),
         "AdminService/DeleteQueue": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic"))),
+        "AdminService/ChangePausedKeys": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic"))),
+        "AdminService/ListPausedKeys": _served(MethodRights((_topic(_VIEW, "topic"), _group(_VIEW)))),
         "AdminService/SetQueueDefaults": _ADMINISTRATOR,
         "AccessService/Identify": _served(MethodRights()),
         "AccessService/CreateToken": _served(_ADMINISTRATOR),

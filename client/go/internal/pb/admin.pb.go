@@ -1962,7 +1962,9 @@ type Queue struct {
 	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	Group string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Times are in ms. Settings at their default values are omitted.
-	Settings      map[string]string `protobuf:"bytes,3,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Settings map[string]string `protobuf:"bytes,3,rep,name=settings,proto3" json:"settings,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The number of paused keys.
+	PausedKeys    uint32 `protobuf:"varint,4,opt,name=paused_keys,json=pausedKeys,proto3" json:"paused_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2016,6 +2018,13 @@ func (x *Queue) GetSettings() map[string]string {
 		return x.Settings
 	}
 	return nil
+}
+
+func (x *Queue) GetPausedKeys() uint32 {
+	if x != nil {
+		return x.PausedKeys
+	}
+	return 0
 }
 
 // The initial settings of new queues on topics whose names match the pattern, in which `*` matches any
@@ -2309,6 +2318,207 @@ func (x *SetQueueDefaultsRequest) GetDefaults() *QueueDefaults {
 	return nil
 }
 
+type ChangePausedKeysRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Group string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Up to 5,000 keys.
+	Keys [][]byte `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
+	// False: resume the keys.
+	Pause         bool `protobuf:"varint,4,opt,name=pause,proto3" json:"pause,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangePausedKeysRequest) Reset() {
+	*x = ChangePausedKeysRequest{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangePausedKeysRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangePausedKeysRequest) ProtoMessage() {}
+
+func (x *ChangePausedKeysRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangePausedKeysRequest.ProtoReflect.Descriptor instead.
+func (*ChangePausedKeysRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *ChangePausedKeysRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ChangePausedKeysRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ChangePausedKeysRequest) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ChangePausedKeysRequest) GetPause() bool {
+	if x != nil {
+		return x.Pause
+	}
+	return false
+}
+
+type ListPausedKeysRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Group string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// If not empty, only these keys are listed. Up to 5,000.
+	Keys [][]byte `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
+	// List only the keys that sort after this one.
+	After []byte `protobuf:"bytes,4,opt,name=after,proto3,oneof" json:"after,omitempty"`
+	// The maximum number of keys to return, from 1 to 5,000.
+	Limit         uint32 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListPausedKeysRequest) Reset() {
+	*x = ListPausedKeysRequest{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListPausedKeysRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListPausedKeysRequest) ProtoMessage() {}
+
+func (x *ListPausedKeysRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListPausedKeysRequest.ProtoReflect.Descriptor instead.
+func (*ListPausedKeysRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *ListPausedKeysRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ListPausedKeysRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ListPausedKeysRequest) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ListPausedKeysRequest) GetAfter() []byte {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
+func (x *ListPausedKeysRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+type ListPausedKeysResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Keys          [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	Version       int64                  `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListPausedKeysResponse) Reset() {
+	*x = ListPausedKeysResponse{}
+	mi := &file_millpond_v1_admin_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListPausedKeysResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListPausedKeysResponse) ProtoMessage() {}
+
+func (x *ListPausedKeysResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_admin_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListPausedKeysResponse.ProtoReflect.Descriptor instead.
+func (*ListPausedKeysResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *ListPausedKeysResponse) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ListPausedKeysResponse) GetVersion() int64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 type QueuesChanged struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       int64                  `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -2318,7 +2528,7 @@ type QueuesChanged struct {
 
 func (x *QueuesChanged) Reset() {
 	*x = QueuesChanged{}
-	mi := &file_millpond_v1_admin_proto_msgTypes[41]
+	mi := &file_millpond_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2330,7 +2540,7 @@ func (x *QueuesChanged) String() string {
 func (*QueuesChanged) ProtoMessage() {}
 
 func (x *QueuesChanged) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_admin_proto_msgTypes[41]
+	mi := &file_millpond_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2343,7 +2553,7 @@ func (x *QueuesChanged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueuesChanged.ProtoReflect.Descriptor instead.
 func (*QueuesChanged) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_millpond_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *QueuesChanged) GetVersion() int64 {
@@ -2515,11 +2725,13 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x12ListQueuesResponse\x12*\n" +
 	"\x06queues\x18\x01 \x03(\v2\x12.millpond.v1.QueueR\x06queues\x126\n" +
 	"\bdefaults\x18\x02 \x03(\v2\x1a.millpond.v1.QueueDefaultsR\bdefaults\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x03R\aversion\"\xae\x01\n" +
+	"\aversion\x18\x03 \x01(\x03R\aversion\"\xcf\x01\n" +
 	"\x05Queue\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12<\n" +
-	"\bsettings\x18\x03 \x03(\v2 .millpond.v1.Queue.SettingsEntryR\bsettings\x1a;\n" +
+	"\bsettings\x18\x03 \x03(\v2 .millpond.v1.Queue.SettingsEntryR\bsettings\x12\x1f\n" +
+	"\vpaused_keys\x18\x04 \x01(\rR\n" +
+	"pausedKeys\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x01\n" +
@@ -2547,9 +2759,24 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"Q\n" +
 	"\x17SetQueueDefaultsRequest\x126\n" +
-	"\bdefaults\x18\x01 \x01(\v2\x1a.millpond.v1.QueueDefaultsR\bdefaults\")\n" +
+	"\bdefaults\x18\x01 \x01(\v2\x1a.millpond.v1.QueueDefaultsR\bdefaults\"o\n" +
+	"\x17ChangePausedKeysRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x12\n" +
+	"\x04keys\x18\x03 \x03(\fR\x04keys\x12\x14\n" +
+	"\x05pause\x18\x04 \x01(\bR\x05pause\"\x92\x01\n" +
+	"\x15ListPausedKeysRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x12\n" +
+	"\x04keys\x18\x03 \x03(\fR\x04keys\x12\x19\n" +
+	"\x05after\x18\x04 \x01(\fH\x00R\x05after\x88\x01\x01\x12\x14\n" +
+	"\x05limit\x18\x05 \x01(\rR\x05limitB\b\n" +
+	"\x06_after\"F\n" +
+	"\x16ListPausedKeysResponse\x12\x12\n" +
+	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\x03R\aversion\")\n" +
 	"\rQueuesChanged\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x03R\aversion2\xd4\f\n" +
+	"\aversion\x18\x01 \x01(\x03R\aversion2\x85\x0e\n" +
 	"\fAdminService\x12J\n" +
 	"\vCreateTopic\x12\x1f.millpond.v1.CreateTopicRequest\x1a\x1a.millpond.v1.TopicResponse\x12M\n" +
 	"\n" +
@@ -2575,7 +2802,9 @@ const file_millpond_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"AlterQueue\x12\x1e.millpond.v1.AlterQueueRequest\x1a\x1a.millpond.v1.QueueResponse\x12J\n" +
 	"\vDeleteQueue\x12\x1f.millpond.v1.DeleteQueueRequest\x1a\x1a.millpond.v1.QueuesChanged\x12T\n" +
-	"\x10SetQueueDefaults\x12$.millpond.v1.SetQueueDefaultsRequest\x1a\x1a.millpond.v1.QueuesChangedb\x06proto3"
+	"\x10SetQueueDefaults\x12$.millpond.v1.SetQueueDefaultsRequest\x1a\x1a.millpond.v1.QueuesChanged\x12T\n" +
+	"\x10ChangePausedKeys\x12$.millpond.v1.ChangePausedKeysRequest\x1a\x1a.millpond.v1.QueuesChanged\x12Y\n" +
+	"\x0eListPausedKeys\x12\".millpond.v1.ListPausedKeysRequest\x1a#.millpond.v1.ListPausedKeysResponseb\x06proto3"
 
 var (
 	file_millpond_v1_admin_proto_rawDescOnce sync.Once
@@ -2589,7 +2818,7 @@ func file_millpond_v1_admin_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_admin_proto_rawDescData
 }
 
-var file_millpond_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_millpond_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_millpond_v1_admin_proto_goTypes = []any{
 	(*CreateTopicRequest)(nil),        // 0: millpond.v1.CreateTopicRequest
 	(*CheckTopicRequest)(nil),         // 1: millpond.v1.CheckTopicRequest
@@ -2632,27 +2861,30 @@ var file_millpond_v1_admin_proto_goTypes = []any{
 	(*QueueResponse)(nil),             // 38: millpond.v1.QueueResponse
 	(*DeleteQueueRequest)(nil),        // 39: millpond.v1.DeleteQueueRequest
 	(*SetQueueDefaultsRequest)(nil),   // 40: millpond.v1.SetQueueDefaultsRequest
-	(*QueuesChanged)(nil),             // 41: millpond.v1.QueuesChanged
-	nil,                               // 42: millpond.v1.CreateTopicRequest.ConfigEntry
-	nil,                               // 43: millpond.v1.AlterTopicRequest.SetEntry
-	nil,                               // 44: millpond.v1.TrimTopicResponse.LogStartsEntry
-	nil,                               // 45: millpond.v1.GiveUpDamagedResponse.LostEntry
-	nil,                               // 46: millpond.v1.CompactTopicRequest.StableEndsEntry
-	nil,                               // 47: millpond.v1.Queue.SettingsEntry
-	nil,                               // 48: millpond.v1.QueueDefaults.SettingsEntry
-	nil,                               // 49: millpond.v1.AlterQueueRequest.SetEntry
-	(*Topic)(nil),                     // 50: millpond.v1.Topic
+	(*ChangePausedKeysRequest)(nil),   // 41: millpond.v1.ChangePausedKeysRequest
+	(*ListPausedKeysRequest)(nil),     // 42: millpond.v1.ListPausedKeysRequest
+	(*ListPausedKeysResponse)(nil),    // 43: millpond.v1.ListPausedKeysResponse
+	(*QueuesChanged)(nil),             // 44: millpond.v1.QueuesChanged
+	nil,                               // 45: millpond.v1.CreateTopicRequest.ConfigEntry
+	nil,                               // 46: millpond.v1.AlterTopicRequest.SetEntry
+	nil,                               // 47: millpond.v1.TrimTopicResponse.LogStartsEntry
+	nil,                               // 48: millpond.v1.GiveUpDamagedResponse.LostEntry
+	nil,                               // 49: millpond.v1.CompactTopicRequest.StableEndsEntry
+	nil,                               // 50: millpond.v1.Queue.SettingsEntry
+	nil,                               // 51: millpond.v1.QueueDefaults.SettingsEntry
+	nil,                               // 52: millpond.v1.AlterQueueRequest.SetEntry
+	(*Topic)(nil),                     // 53: millpond.v1.Topic
 }
 var file_millpond_v1_admin_proto_depIdxs = []int32{
-	42, // 0: millpond.v1.CreateTopicRequest.config:type_name -> millpond.v1.CreateTopicRequest.ConfigEntry
+	45, // 0: millpond.v1.CreateTopicRequest.config:type_name -> millpond.v1.CreateTopicRequest.ConfigEntry
 	0,  // 1: millpond.v1.CheckTopicRequest.declared:type_name -> millpond.v1.CreateTopicRequest
-	50, // 2: millpond.v1.TopicResponse.topic:type_name -> millpond.v1.Topic
-	43, // 3: millpond.v1.AlterTopicRequest.set:type_name -> millpond.v1.AlterTopicRequest.SetEntry
+	53, // 2: millpond.v1.TopicResponse.topic:type_name -> millpond.v1.Topic
+	46, // 3: millpond.v1.AlterTopicRequest.set:type_name -> millpond.v1.AlterTopicRequest.SetEntry
 	9,  // 4: millpond.v1.ListTopicSettingsResponse.settings:type_name -> millpond.v1.TopicSetting
 	11, // 5: millpond.v1.TrimTopicRequest.partitions:type_name -> millpond.v1.TrimPartition
-	44, // 6: millpond.v1.TrimTopicResponse.log_starts:type_name -> millpond.v1.TrimTopicResponse.LogStartsEntry
-	45, // 7: millpond.v1.GiveUpDamagedResponse.lost:type_name -> millpond.v1.GiveUpDamagedResponse.LostEntry
-	46, // 8: millpond.v1.CompactTopicRequest.stable_ends:type_name -> millpond.v1.CompactTopicRequest.StableEndsEntry
+	47, // 6: millpond.v1.TrimTopicResponse.log_starts:type_name -> millpond.v1.TrimTopicResponse.LogStartsEntry
+	48, // 7: millpond.v1.GiveUpDamagedResponse.lost:type_name -> millpond.v1.GiveUpDamagedResponse.LostEntry
+	49, // 8: millpond.v1.CompactTopicRequest.stable_ends:type_name -> millpond.v1.CompactTopicRequest.StableEndsEntry
 	17, // 9: millpond.v1.CompactTopicResponse.partitions:type_name -> millpond.v1.CompactedPartition
 	19, // 10: millpond.v1.ReassignPartitionsRequest.partitions:type_name -> millpond.v1.PartitionReplicas
 	22, // 11: millpond.v1.ElectLeadersResponse.elected:type_name -> millpond.v1.LedPartition
@@ -2660,9 +2892,9 @@ var file_millpond_v1_admin_proto_depIdxs = []int32{
 	22, // 13: millpond.v1.DrainBrokerResponse.remaining:type_name -> millpond.v1.LedPartition
 	35, // 14: millpond.v1.ListQueuesResponse.queues:type_name -> millpond.v1.Queue
 	36, // 15: millpond.v1.ListQueuesResponse.defaults:type_name -> millpond.v1.QueueDefaults
-	47, // 16: millpond.v1.Queue.settings:type_name -> millpond.v1.Queue.SettingsEntry
-	48, // 17: millpond.v1.QueueDefaults.settings:type_name -> millpond.v1.QueueDefaults.SettingsEntry
-	49, // 18: millpond.v1.AlterQueueRequest.set:type_name -> millpond.v1.AlterQueueRequest.SetEntry
+	50, // 16: millpond.v1.Queue.settings:type_name -> millpond.v1.Queue.SettingsEntry
+	51, // 17: millpond.v1.QueueDefaults.settings:type_name -> millpond.v1.QueueDefaults.SettingsEntry
+	52, // 18: millpond.v1.AlterQueueRequest.set:type_name -> millpond.v1.AlterQueueRequest.SetEntry
 	35, // 19: millpond.v1.QueueResponse.queue:type_name -> millpond.v1.Queue
 	36, // 20: millpond.v1.SetQueueDefaultsRequest.defaults:type_name -> millpond.v1.QueueDefaults
 	0,  // 21: millpond.v1.AdminService.CreateTopic:input_type -> millpond.v1.CreateTopicRequest
@@ -2685,28 +2917,32 @@ var file_millpond_v1_admin_proto_depIdxs = []int32{
 	37, // 38: millpond.v1.AdminService.AlterQueue:input_type -> millpond.v1.AlterQueueRequest
 	39, // 39: millpond.v1.AdminService.DeleteQueue:input_type -> millpond.v1.DeleteQueueRequest
 	40, // 40: millpond.v1.AdminService.SetQueueDefaults:input_type -> millpond.v1.SetQueueDefaultsRequest
-	3,  // 41: millpond.v1.AdminService.CreateTopic:output_type -> millpond.v1.TopicResponse
-	2,  // 42: millpond.v1.AdminService.CheckTopic:output_type -> millpond.v1.CheckTopicResponse
-	5,  // 43: millpond.v1.AdminService.DeleteTopic:output_type -> millpond.v1.DeleteTopicResponse
-	3,  // 44: millpond.v1.AdminService.AlterTopic:output_type -> millpond.v1.TopicResponse
-	8,  // 45: millpond.v1.AdminService.ListTopicSettings:output_type -> millpond.v1.ListTopicSettingsResponse
-	12, // 46: millpond.v1.AdminService.TrimTopic:output_type -> millpond.v1.TrimTopicResponse
-	14, // 47: millpond.v1.AdminService.GiveUpDamaged:output_type -> millpond.v1.GiveUpDamagedResponse
-	16, // 48: millpond.v1.AdminService.CompactTopic:output_type -> millpond.v1.CompactTopicResponse
-	3,  // 49: millpond.v1.AdminService.ReassignPartitions:output_type -> millpond.v1.TopicResponse
-	21, // 50: millpond.v1.AdminService.ElectLeaders:output_type -> millpond.v1.ElectLeadersResponse
-	24, // 51: millpond.v1.AdminService.DrainBroker:output_type -> millpond.v1.DrainBrokerResponse
-	29, // 52: millpond.v1.AdminService.SetLeaving:output_type -> millpond.v1.BrokersResponse
-	26, // 53: millpond.v1.AdminService.Balance:output_type -> millpond.v1.BalanceResponse
-	29, // 54: millpond.v1.AdminService.ForgetBroker:output_type -> millpond.v1.BrokersResponse
-	32, // 55: millpond.v1.AdminService.AddVoter:output_type -> millpond.v1.VotersResponse
-	32, // 56: millpond.v1.AdminService.RemoveVoter:output_type -> millpond.v1.VotersResponse
-	34, // 57: millpond.v1.AdminService.ListQueues:output_type -> millpond.v1.ListQueuesResponse
-	38, // 58: millpond.v1.AdminService.AlterQueue:output_type -> millpond.v1.QueueResponse
-	41, // 59: millpond.v1.AdminService.DeleteQueue:output_type -> millpond.v1.QueuesChanged
-	41, // 60: millpond.v1.AdminService.SetQueueDefaults:output_type -> millpond.v1.QueuesChanged
-	41, // [41:61] is the sub-list for method output_type
-	21, // [21:41] is the sub-list for method input_type
+	41, // 41: millpond.v1.AdminService.ChangePausedKeys:input_type -> millpond.v1.ChangePausedKeysRequest
+	42, // 42: millpond.v1.AdminService.ListPausedKeys:input_type -> millpond.v1.ListPausedKeysRequest
+	3,  // 43: millpond.v1.AdminService.CreateTopic:output_type -> millpond.v1.TopicResponse
+	2,  // 44: millpond.v1.AdminService.CheckTopic:output_type -> millpond.v1.CheckTopicResponse
+	5,  // 45: millpond.v1.AdminService.DeleteTopic:output_type -> millpond.v1.DeleteTopicResponse
+	3,  // 46: millpond.v1.AdminService.AlterTopic:output_type -> millpond.v1.TopicResponse
+	8,  // 47: millpond.v1.AdminService.ListTopicSettings:output_type -> millpond.v1.ListTopicSettingsResponse
+	12, // 48: millpond.v1.AdminService.TrimTopic:output_type -> millpond.v1.TrimTopicResponse
+	14, // 49: millpond.v1.AdminService.GiveUpDamaged:output_type -> millpond.v1.GiveUpDamagedResponse
+	16, // 50: millpond.v1.AdminService.CompactTopic:output_type -> millpond.v1.CompactTopicResponse
+	3,  // 51: millpond.v1.AdminService.ReassignPartitions:output_type -> millpond.v1.TopicResponse
+	21, // 52: millpond.v1.AdminService.ElectLeaders:output_type -> millpond.v1.ElectLeadersResponse
+	24, // 53: millpond.v1.AdminService.DrainBroker:output_type -> millpond.v1.DrainBrokerResponse
+	29, // 54: millpond.v1.AdminService.SetLeaving:output_type -> millpond.v1.BrokersResponse
+	26, // 55: millpond.v1.AdminService.Balance:output_type -> millpond.v1.BalanceResponse
+	29, // 56: millpond.v1.AdminService.ForgetBroker:output_type -> millpond.v1.BrokersResponse
+	32, // 57: millpond.v1.AdminService.AddVoter:output_type -> millpond.v1.VotersResponse
+	32, // 58: millpond.v1.AdminService.RemoveVoter:output_type -> millpond.v1.VotersResponse
+	34, // 59: millpond.v1.AdminService.ListQueues:output_type -> millpond.v1.ListQueuesResponse
+	38, // 60: millpond.v1.AdminService.AlterQueue:output_type -> millpond.v1.QueueResponse
+	44, // 61: millpond.v1.AdminService.DeleteQueue:output_type -> millpond.v1.QueuesChanged
+	44, // 62: millpond.v1.AdminService.SetQueueDefaults:output_type -> millpond.v1.QueuesChanged
+	44, // 63: millpond.v1.AdminService.ChangePausedKeys:output_type -> millpond.v1.QueuesChanged
+	43, // 64: millpond.v1.AdminService.ListPausedKeys:output_type -> millpond.v1.ListPausedKeysResponse
+	43, // [43:65] is the sub-list for method output_type
+	21, // [21:43] is the sub-list for method input_type
 	21, // [21:21] is the sub-list for extension type_name
 	21, // [21:21] is the sub-list for extension extendee
 	0,  // [0:21] is the sub-list for field type_name
@@ -2721,13 +2957,14 @@ func file_millpond_v1_admin_proto_init() {
 	file_millpond_v1_admin_proto_msgTypes[0].OneofWrappers = []any{}
 	file_millpond_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
 	file_millpond_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
+	file_millpond_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_admin_proto_rawDesc), len(file_millpond_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   50,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -41,6 +41,8 @@ const (
 	AdminService_AlterQueue_FullMethodName         = "/millpond.v1.AdminService/AlterQueue"
 	AdminService_DeleteQueue_FullMethodName        = "/millpond.v1.AdminService/DeleteQueue"
 	AdminService_SetQueueDefaults_FullMethodName   = "/millpond.v1.AdminService/SetQueueDefaults"
+	AdminService_ChangePausedKeys_FullMethodName   = "/millpond.v1.AdminService/ChangePausedKeys"
+	AdminService_ListPausedKeys_FullMethodName     = "/millpond.v1.AdminService/ListPausedKeys"
 )
 
 // AdminServiceClient is the client API for AdminService service.
@@ -93,6 +95,10 @@ type AdminServiceClient interface {
 	// Deletes the group from this topic, along with all its progress there.
 	DeleteQueue(ctx context.Context, in *DeleteQueueRequest, opts ...grpc.CallOption) (*QueuesChanged, error)
 	SetQueueDefaults(ctx context.Context, in *SetQueueDefaultsRequest, opts ...grpc.CallOption) (*QueuesChanged, error)
+	// Pauses or resumes keys of a queue, all or none. Only a queue with the setting `order=key` can pause keys.
+	ChangePausedKeys(ctx context.Context, in *ChangePausedKeysRequest, opts ...grpc.CallOption) (*QueuesChanged, error)
+	// Lists a queue's paused keys in byte order, according to this broker's metadata.
+	ListPausedKeys(ctx context.Context, in *ListPausedKeysRequest, opts ...grpc.CallOption) (*ListPausedKeysResponse, error)
 }
 
 type adminServiceClient struct {
@@ -303,6 +309,26 @@ func (c *adminServiceClient) SetQueueDefaults(ctx context.Context, in *SetQueueD
 	return out, nil
 }
 
+func (c *adminServiceClient) ChangePausedKeys(ctx context.Context, in *ChangePausedKeysRequest, opts ...grpc.CallOption) (*QueuesChanged, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(QueuesChanged)
+	err := c.cc.Invoke(ctx, AdminService_ChangePausedKeys_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListPausedKeys(ctx context.Context, in *ListPausedKeysRequest, opts ...grpc.CallOption) (*ListPausedKeysResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListPausedKeysResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListPausedKeys_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServiceServer is the server API for AdminService service.
 // All implementations must embed UnimplementedAdminServiceServer
 // for forward compatibility.
@@ -353,6 +379,10 @@ type AdminServiceServer interface {
 	// Deletes the group from this topic, along with all its progress there.
 	DeleteQueue(context.Context, *DeleteQueueRequest) (*QueuesChanged, error)
 	SetQueueDefaults(context.Context, *SetQueueDefaultsRequest) (*QueuesChanged, error)
+	// Pauses or resumes keys of a queue, all or none. Only a queue with the setting `order=key` can pause keys.
+	ChangePausedKeys(context.Context, *ChangePausedKeysRequest) (*QueuesChanged, error)
+	// Lists a queue's paused keys in byte order, according to this broker's metadata.
+	ListPausedKeys(context.Context, *ListPausedKeysRequest) (*ListPausedKeysResponse, error)
 	mustEmbedUnimplementedAdminServiceServer()
 }
 
@@ -422,6 +452,12 @@ func (UnimplementedAdminServiceServer) DeleteQueue(context.Context, *DeleteQueue
 }
 func (UnimplementedAdminServiceServer) SetQueueDefaults(context.Context, *SetQueueDefaultsRequest) (*QueuesChanged, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetQueueDefaults not implemented")
+}
+func (UnimplementedAdminServiceServer) ChangePausedKeys(context.Context, *ChangePausedKeysRequest) (*QueuesChanged, error) {
+	return nil, status.Error(codes.Unimplemented, "method ChangePausedKeys not implemented")
+}
+func (UnimplementedAdminServiceServer) ListPausedKeys(context.Context, *ListPausedKeysRequest) (*ListPausedKeysResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListPausedKeys not implemented")
 }
 func (UnimplementedAdminServiceServer) mustEmbedUnimplementedAdminServiceServer() {}
 func (UnimplementedAdminServiceServer) testEmbeddedByValue()                      {}
@@ -804,6 +840,42 @@ func _AdminService_SetQueueDefaults_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ChangePausedKeys_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ChangePausedKeysRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ChangePausedKeys(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ChangePausedKeys_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ChangePausedKeys(ctx, req.(*ChangePausedKeysRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListPausedKeys_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListPausedKeysRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListPausedKeys(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListPausedKeys_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListPausedKeys(ctx, req.(*ListPausedKeysRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // AdminService_ServiceDesc is the grpc.ServiceDesc for AdminService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -890,6 +962,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetQueueDefaults",
 			Handler:    _AdminService_SetQueueDefaults_Handler,
+		},
+		{
+			MethodName: "ChangePausedKeys",
+			Handler:    _AdminService_ChangePausedKeys_Handler,
+		},
+		{
+			MethodName: "ListPausedKeys",
+			Handler:    _AdminService_ListPausedKeys_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Unpack
 
@@ -20,6 +20,7 @@ from millpond._transport.connection.connection import Connection
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
 from millpond.wire.durations import Backoff as Backoff  # noqa: PLC0414 - programs import it from here
 from millpond.wire.durations import Duration
+from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 
 
@@ -113,6 +114,8 @@ class QueueAdmin:
             dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
             order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
                 order.
+            on_dead: In an ordered queue, `"skip"` continues with a key's next message after a permanent
+                failure, and `"pause"` holds the key until you retry or skip the failed message.
             fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
             filter: An expression that selects the messages that the queue receives, such as
                 `"header:type = order"`.
@@ -180,6 +183,8 @@ class QueueAdmin:
             dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
             order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
                 order.
+            on_dead: In an ordered queue, `"skip"` continues with a key's next message after a permanent
+                failure, and `"pause"` holds the key until you retry or skip the failed message.
             fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
             filter: An expression that selects the messages that the queue receives, such as
                 `"header:type = order"`.
@@ -193,43 +198,103 @@ class QueueAdmin:
         config, _ = encode_settings(settings)
         await calls.set_defaults(self._connection, pattern, config, self._connection.deadline(timeout))
 
-    async def pause_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
-        """Stop delivering a queue's messages until `resume_queue` is called.
+    async def pause_queue(
+        self, topic: str, group: str, *, keys: Iterable[bytes] | None = None, timeout: Duration | None = None
+    ) -> None:
+        """Stop delivering a queue's messages, or those of some keys, until `resume_queue` is called.
 
-        Once the call returns, no broker delivers another message. Workers finish the messages that they
+        Once the call returns, no broker delivers another such message. Workers finish the messages that they
         already hold.
 
         Args:
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
+            keys: Pause only these keys, which need not have messages yet. An empty list pauses nothing. The
+                queue's own `order` must be `"key"`, and cannot change while keys are paused. A queue can
+                have 250,000 paused keys of up to 1,024 bytes each. If a call with thousands of keys fails,
+                some of them may be paused.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
+            InvalidRequest: The queue is not ordered by key, or the keys exceed a limit.
+            OperationTimeout: The change was not confirmed in time. Repeat the call.
         """
-        await self._set_paused(topic, group, {"paused": "true"}, timeout)
+        check_group_name(group)
+        deadline = self._connection.deadline(timeout)
+        if keys is None:
+            await calls.alter_queue(self._connection, topic, group, deadline, config={"paused": "true"})
+            return
+        await calls.change_paused_keys(self._connection, topic, group, _key_list(keys), deadline, pause=True)
 
-    async def resume_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
-        """Resume delivering the messages of a paused queue.
+    async def resume_queue(
+        self, topic: str, group: str, *, keys: Iterable[bytes] | None = None, timeout: Duration | None = None
+    ) -> None:
+        """Resume delivering the messages of a paused queue, or of some paused keys.
+
+        The two kinds of pause are independent: resuming the queue leaves its keys paused, and the reverse.
 
         Args:
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
+            keys: Resume only these keys. A key that is not paused is ignored, and an empty list resumes
+                nothing.
+            timeout: Seconds to wait. `None` uses the client's timeout.
+
+        Raises:
+            UnknownTopic: The topic does not exist.
+            UnknownGroup: The topic has no queue for this group.
+            OperationTimeout: The change was not confirmed in time. Repeat the call.
+        """
+        check_group_name(group)
+        deadline = self._connection.deadline(timeout)
+        if keys is None:
+            await calls.alter_queue(self._connection, topic, group, deadline, config={"paused": "false"})
+            return
+        keys = _key_list(keys)
+        await calls.change_paused_keys(self._connection, topic, group, keys, deadline, pause=False)
+
+    async def paused_keys(
+        self,
+        topic: str,
+        group: str,
+        *,
+        keys: Iterable[bytes] | None = None,
+        after: bytes | None = None,
+        limit: int = 1000,
+        timeout: Duration | None = None,
+    ) -> list[bytes]:
+        """List the keys that `pause_queue` has paused, in byte order.
+
+        Args:
+            topic: The name of the queue's topic.
+            group: The name of the queue's worker group.
+            keys: Check only these keys, and return those that are paused.
+            after: Continue after this key, usually the last one of the previous page.
+            limit: The maximum number of keys to return.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
         """
-        await self._set_paused(topic, group, {"paused": "false"}, timeout)
-
-    async def _set_paused(
-        self, topic: str, group: str, config: Mapping[str, str], timeout: Duration | None
-    ) -> None:
         check_group_name(group)
+        if limit < 1:
+            raise InvalidConfig(key="limit", reason="must be at least 1")
+        among = None if keys is None else _key_list(keys)
         deadline = self._connection.deadline(timeout)
-        await calls.alter_queue(self._connection, topic, group, deadline, config=config)
+        return await calls.list_paused_keys(
+            self._connection, topic, group, deadline, among=among, after=after, limit=limit
+        )
+
+
+def _key_list(keys: Iterable[bytes]) -> list[bytes]:
+    """Return the keys as a list. Raises InvalidConfig for a single key, or for keys that are not bytes."""
+    listed = list(keys)
+    if isinstance(keys, str | bytes) or not all(isinstance(key, bytes) for key in listed):
+        raise InvalidConfig(key="keys", reason="must be a list of bytes, such as [b'acme']")
+    return listed
 
 
 def _main_topic_of(topic: str) -> str:
@@ -242,4 +307,6 @@ def _main_topic_of(topic: str) -> str:
 
 
 def _to_listing(queue: calls.QueueTexts) -> QueueListing:
-    return QueueListing(topic=queue.topic, group=queue.group, settings=parse_settings(queue.settings))
+    return QueueListing(
+        topic=queue.topic, group=queue.group, settings=parse_settings(queue.settings, queue.paused_keys)
+    )

@@ -127,7 +127,7 @@ class MomentFinder:
 
         async def read_queues() -> tuple[calls.Stored, tuple[QueueProgress, ...]]:
             # The metadata belong to the moment: they name the queues that earlier commits have changed.
-            stored = await calls.read_metadata(connection, connection.deadline(None))
+            stored = await calls.read_metadata(connection, connection.deadline(None), with_paused_keys=True)
             return stored, await self._read_queues(stored.requests.get("queues", ()))
 
         async def read() -> Moment:

@@ -793,6 +793,8 @@ class Admin:
         dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
         order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
             order.
+        on_dead: In an ordered queue, `"skip"` continues with a key's next message after a permanent
+            failure, and `"pause"` holds the key until you retry or skip the failed message.
         fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
         filter: An expression that selects the messages that the queue receives, such as
             `"header:type = order"`.
@@ -831,6 +833,8 @@ class Admin:
         dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
         order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
             order.
+        on_dead: In an ordered queue, `"skip"` continues with a key's next message after a permanent
+            failure, and `"pause"` holds the key until you retry or skip the failed message.
         fair: Share workers fairly by `"key"` or by `"header:NAME"`. With `order`, both must be `"key"`.
         filter: An expression that selects the messages that the queue receives, such as
             `"header:type = order"`.
@@ -842,14 +846,35 @@ class Admin:
         InvalidConfig: A setting is invalid. The error names it.
     """
     pause_queue = _as_blocking(asyncio_admin.Admin.pause_queue)
-    """Stop delivering a queue's messages until `resume_queue` is called.
+    """Stop delivering a queue's messages, or those of some keys, until `resume_queue` is called.
 
-    Once the call returns, no broker delivers another message. Workers finish the messages that they
+    Once the call returns, no broker delivers another such message. Workers finish the messages that they
     already hold.
 
     Args:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
+        keys: Pause only these keys, which need not have messages yet. An empty list pauses nothing. The
+            queue's own `order` must be `"key"`, and cannot change while keys are paused. A queue can
+            have 250,000 paused keys of up to 1,024 bytes each. If a call with thousands of keys fails,
+            some of them may be paused.
+        timeout: Seconds to wait. `None` uses the client's timeout.
+
+    Raises:
+        UnknownTopic: The topic does not exist.
+        UnknownGroup: The topic has no queue for this group.
+        InvalidRequest: The queue is not ordered by key, or the keys exceed a limit.
+        OperationTimeout: The change was not confirmed in time. Repeat the call.
+    """
+    paused_keys = _as_blocking(asyncio_admin.Admin.paused_keys)
+    """List the keys that `pause_queue` has paused, in byte order.
+
+    Args:
+        topic: The name of the queue's topic.
+        group: The name of the queue's worker group.
+        keys: Check only these keys, and return those that are paused.
+        after: Continue after this key, usually the last one of the previous page.
+        limit: The maximum number of keys to return.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:
@@ -857,16 +882,21 @@ class Admin:
         UnknownGroup: The topic has no queue for this group.
     """
     resume_queue = _as_blocking(asyncio_admin.Admin.resume_queue)
-    """Resume delivering the messages of a paused queue.
+    """Resume delivering the messages of a paused queue, or of some paused keys.
+
+    The two kinds of pause are independent: resuming the queue leaves its keys paused, and the reverse.
 
     Args:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
+        keys: Resume only these keys. A key that is not paused is ignored, and an empty list resumes
+            nothing.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
+        OperationTimeout: The change was not confirmed in time. Repeat the call.
     """
     list_scheduled = _as_blocking(asyncio_admin.Admin.list_scheduled)
     """List a topic's scheduled messages of all priorities, ordered by due time.

@@ -341,7 +341,7 @@ class ListQueuesResponse(_message.Message):
     def __init__(self, queues: _Optional[_Iterable[_Union[Queue, _Mapping]]] = ..., defaults: _Optional[_Iterable[_Union[QueueDefaults, _Mapping]]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Queue(_message.Message):
-    __slots__ = ("topic", "group", "settings")
+    __slots__ = ("topic", "group", "settings", "paused_keys")
     class SettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -352,10 +352,12 @@ class Queue(_message.Message):
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_KEYS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
     settings: _containers.ScalarMap[str, str]
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    paused_keys: int
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., settings: _Optional[_Mapping[str, str]] = ..., paused_keys: _Optional[int] = ...) -> None: ...
 
 class QueueDefaults(_message.Message):
     __slots__ = ("pattern", "settings")
@@ -416,6 +418,40 @@ class SetQueueDefaultsRequest(_message.Message):
     DEFAULTS_FIELD_NUMBER: _ClassVar[int]
     defaults: QueueDefaults
     def __init__(self, defaults: _Optional[_Union[QueueDefaults, _Mapping]] = ...) -> None: ...
+
+class ChangePausedKeysRequest(_message.Message):
+    __slots__ = ("topic", "group", "keys", "pause")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    group: str
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    pause: bool
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., pause: bool = ...) -> None: ...
+
+class ListPausedKeysRequest(_message.Message):
+    __slots__ = ("topic", "group", "keys", "after", "limit")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    group: str
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    after: bytes
+    limit: int
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., after: _Optional[bytes] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class ListPausedKeysResponse(_message.Message):
+    __slots__ = ("keys", "version")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    version: int
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class QueuesChanged(_message.Message):
     __slots__ = ("version",)

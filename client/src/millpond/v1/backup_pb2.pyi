@@ -11,11 +11,13 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReadMetadataRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("with_paused_keys",)
+    WITH_PAUSED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    with_paused_keys: bool
+    def __init__(self, with_paused_keys: bool = ...) -> None: ...
 
 class StoredMetadata(_message.Message):
-    __slots__ = ("cluster_id", "version", "topics", "queues", "queue_defaults", "tokens", "users", "rules", "members", "quotas", "has_withdrawals", "issuers")
+    __slots__ = ("cluster_id", "version", "topics", "queues", "queue_defaults", "tokens", "users", "rules", "members", "quotas", "has_withdrawals", "issuers", "paused_keys")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -28,6 +30,7 @@ class StoredMetadata(_message.Message):
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     HAS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     ISSUERS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_KEYS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     version: int
     topics: _containers.RepeatedCompositeFieldContainer[StoredTopic]
@@ -40,7 +43,18 @@ class StoredMetadata(_message.Message):
     quotas: _containers.RepeatedCompositeFieldContainer[_rights_pb2.ChangeQuotaRequest]
     has_withdrawals: bool
     issuers: _containers.RepeatedCompositeFieldContainer[_access_pb2.IssuerSettings]
-    def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[StoredTopic, _Mapping]]] = ..., queues: _Optional[_Iterable[_Union[_admin_pb2.AlterQueueRequest, _Mapping]]] = ..., queue_defaults: _Optional[_Iterable[_Union[_admin_pb2.QueueDefaults, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[_access_pb2.SetUserRequest, _Mapping]]] = ..., rules: _Optional[_Iterable[_Union[_rights_pb2.AccessRule, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[_rights_pb2.ChangeMembersRequest, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_rights_pb2.ChangeQuotaRequest, _Mapping]]] = ..., has_withdrawals: bool = ..., issuers: _Optional[_Iterable[_Union[_access_pb2.IssuerSettings, _Mapping]]] = ...) -> None: ...
+    paused_keys: _containers.RepeatedCompositeFieldContainer[StoredPausedKeys]
+    def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[StoredTopic, _Mapping]]] = ..., queues: _Optional[_Iterable[_Union[_admin_pb2.AlterQueueRequest, _Mapping]]] = ..., queue_defaults: _Optional[_Iterable[_Union[_admin_pb2.QueueDefaults, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[_access_pb2.SetUserRequest, _Mapping]]] = ..., rules: _Optional[_Iterable[_Union[_rights_pb2.AccessRule, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[_rights_pb2.ChangeMembersRequest, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_rights_pb2.ChangeQuotaRequest, _Mapping]]] = ..., has_withdrawals: bool = ..., issuers: _Optional[_Iterable[_Union[_access_pb2.IssuerSettings, _Mapping]]] = ..., paused_keys: _Optional[_Iterable[_Union[StoredPausedKeys, _Mapping]]] = ...) -> None: ...
+
+class StoredPausedKeys(_message.Message):
+    __slots__ = ("topic", "group", "pages")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PAGES_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    group: str
+    pages: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., pages: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StoredTopic(_message.Message):
     __slots__ = ("topic_id", "request", "earlier_settings")

@@ -12,3 +12,5 @@ FEATURE_LEVEL: Final = 28
 """The latest feature level that this version supports."""
 PREVIOUS_LEVEL: Final = 27
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
+PAUSED_KEYS_LEVEL: Final = 28
+"""A queue can have paused keys, and the setting `on_dead`."""

@@ -13,6 +13,7 @@ from millpond_broker.core.metadata.commands import (
     BrokerStart,
     ChangeMembers,
     ChangePartitions,
+    ChangePausedKeys,
     ChangeQuota,
     ChangeRules,
     ClaimController,
@@ -116,4 +117,5 @@ EXAMPLES: list[Command] = [
     SetRole("standby", replaces=7, other_cluster_id=bytes(16), other_address="east:7070", request_id=9),
     RecordKeyWriter(bytes(16), "murmur3", "placed-by-sdk"),
     RecordTrim(bytes(16), ((0, 7), (3, 2**40))),
+    ChangePausedKeys(bytes(16), "mailers", (b"acme", b""), (b"\xff",)),
 ]

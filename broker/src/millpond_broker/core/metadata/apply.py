@@ -26,7 +26,7 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL, PAUSED_KEYS_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -50,6 +50,7 @@ from millpond_broker.core.metadata.commands import (
     Barrier,
     ChangeMembers,
     ChangePartitions,
+    ChangePausedKeys,
     ChangeQuota,
     ChangeRules,
     ClaimController,
@@ -185,6 +186,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     AddSession: ISSUERS_LEVEL,
     RecordTrim: TRIMS_LEVEL,
     RecordKeyWriter: KEY_WRITERS_LEVEL,
+    ChangePausedKeys: PAUSED_KEYS_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -229,6 +231,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     SetQueue: queues.set_queue,
     DeleteQueue: queues.delete_queue,
     SetQueueDefaults: queues.set_queue_defaults,
+    ChangePausedKeys: queues.change_paused_keys,
     SetToken: credentials.set_token,
     RevokeToken: credentials.revoke_token,
     SetUser: credentials.set_user,

@@ -642,6 +642,19 @@ class RecordKeyWriter:
     writer: str
 
 
+# --- from feature level 28 ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePausedKeys:
+    """Pauses some keys of a queue, and then resumes some (rule Q25)."""
+
+    topic_id: bytes
+    group: str
+    pause: tuple[bytes, ...] = ()
+    resume: tuple[bytes, ...] = ()
+
+
 Command = (
     InitCluster
     | RegisterBroker
@@ -687,6 +700,7 @@ Command = (
     | MoveCluster
     | RecordTrim
     | RecordKeyWriter
+    | ChangePausedKeys
 )
 """All commands that can be proposed."""
 

@@ -13,17 +13,19 @@ from typing import Final
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownTopic
 from millpond.wire.names import check_group_name
-from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
+from millpond_broker.core.metadata.commands import ChangePausedKeys, DeleteQueue, SetQueue, SetQueueDefaults
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.results import Applied
 from millpond_broker.core.metadata.stored_levels import COMPACTION_GUARDS_LEVEL
 from millpond_broker.core.metadata.topic_changes import with_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.core.queues.paused_keys import PausedKeys
 from millpond_broker.core.queues.settings import (
     DEFAULTS,
     PATTERN_CHARACTERS_MAX,
     QueueSettings,
     changed,
+    check_key_settings,
     new_settings,
     queue_topic,
 )
@@ -46,6 +48,22 @@ def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[Meta
     after = changed(base, command.set, command.unset, image.feature_level)
     if after == before:
         return image, Applied()
+    return _with_queues(image, topic, {**topic.queues, command.group: after}), Applied()
+
+
+def change_paused_keys(
+    image: MetadataImage, _index: int, command: ChangePausedKeys
+) -> tuple[MetadataImage, Applied]:
+    """Pause and resume keys of a queue, all or none."""
+    topic = _topic(image, command.topic_id)
+    before = topic.queues.get(command.group)
+    if before is None:
+        raise UnknownGroup(group=command.group)
+    keys = PausedKeys.of(before.paused_keys).changed(command.pause, command.resume)
+    if keys == before.paused_keys:
+        return image, Applied()
+    after = replace(before, paused_keys=keys)
+    check_key_settings(after)
     return _with_queues(image, topic, {**topic.queues, command.group: after}), Applied()
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 from millpond.wire.errors import ErrorCode
@@ -36,6 +36,7 @@ from millpond_broker.core.metadata.image import (
 from millpond_broker.core.metadata.results import Applied, CommandResult, Refused, RefusedItem, Value
 from millpond_broker.core.metadata.stored_levels import REPLICATION_LEVEL
 from millpond_broker.core.metadata.topic_config import TopicConfig
+from millpond_broker.core.queues.paused_keys import PausedKeys
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, changed, to_pairs
 
 FORMAT: Final = 2
@@ -53,7 +54,7 @@ def digest(image: MetadataImage) -> bytes:
 
 
 def topic_bytes(topic: TopicImage) -> int:
-    """Return how many bytes a topic takes in a snapshot."""
+    """Return how many bytes a topic takes in a snapshot, without its paused keys."""
     return len(json.dumps({topic.topic_id.hex(): _topic_values(topic)}, separators=(",", ":")))
 
 
@@ -78,7 +79,9 @@ def to_snapshot(image: MetadataImage) -> dict[str, Any]:
         "brokers": {
             str(key): _broker_values(broker, _is_replicated(image)) for key, broker in image.brokers.items()
         },
-        "topics": {key.hex(): _topic_values(topic) for key, topic in image.topics.items()},
+        "topics": {
+            key.hex(): _topic_values(topic) | _paused_key_values(topic) for key, topic in image.topics.items()
+        },
         "next_producer_id": image.next_producer_id,
         "proposers": {key.hex(): _proposer_values(proposer) for key, proposer in image.proposers.items()},
     }
@@ -107,7 +110,7 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
         proposers=frozen(
             {bytes.fromhex(key): _to_proposer(proposer) for key, proposer in values["proposers"].items()}
         ),
-        queue_defaults=_to_queues(values.get("queue_defaults", {})),
+        queue_defaults=_to_queues(values.get("queue_defaults", {}), {}),
         access=access.from_values(values),
         agreed_at_ms=values.get("agreed_at_ms", 0),
         balancing=Balancing(**values.get("balancing", {})),
@@ -174,8 +177,23 @@ def _queue_values(key: str, queues: Mapping[str, QueueSettings]) -> dict[str, An
     return {key: {name: dict(to_pairs(settings)) for name, settings in queues.items()}}
 
 
-def _to_queues(values: Mapping[str, Mapping[str, str]]) -> Mapping[str, QueueSettings]:
-    return frozen({name: changed(DEFAULTS, tuple(values[name].items())) for name in sorted(values)})
+def _paused_key_values(topic: TopicImage) -> dict[str, Any]:
+    """Return the pages of paused keys by group, or an empty dict if there are none, as before level 28."""
+    pages = {
+        group: PausedKeys.of(settings.paused_keys).pages()
+        for group, settings in topic.queues.items()
+        if settings.paused_keys
+    }
+    return {"paused_keys": pages} if pages else {}
+
+
+def _to_queues(
+    values: Mapping[str, Mapping[str, str]], paused_keys: Mapping[str, Sequence[str]]
+) -> Mapping[str, QueueSettings]:
+    queues = {name: changed(DEFAULTS, tuple(values[name].items())) for name in sorted(values)}
+    for name, pages in paused_keys.items():
+        queues[name] = replace(queues[name], paused_keys=PausedKeys.from_pages(pages))
+    return frozen(queues)
 
 
 def _topic_values(topic: TopicImage) -> dict[str, Any]:
@@ -234,7 +252,7 @@ def _to_topic(topic_id: str, values: Mapping[str, Any]) -> TopicImage:
         config=TopicConfig.parse(values["config"]),
         config_set=tuple(sorted(values["config"].items())),
         partitions=tuple(_to_partition(partition) for partition in values["partitions"]),
-        queues=_to_queues(values.get("queues", {})),
+        queues=_to_queues(values.get("queues", {}), values.get("paused_keys", {})),
         trimmed_to=frozen(dict(values.get("trimmed_to", ()))),
     )
 

@@ -19,9 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import check_fair_order, is_fair_option
+from millpond.wire.feature_levels import PAUSED_KEYS_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond.wire.jobs import is_queue_of_app
 from millpond_broker.core.metadata.stored_levels import ABANDONED_LEVEL, FAIR_ORDER_LEVEL, QUEUE_RULES_LEVEL
+from millpond_broker.core.queues.paused_keys import KEYS_MAX
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 
 if TYPE_CHECKING:  # the metadata contain these settings
@@ -86,6 +88,8 @@ class QueueSettings:
     """Which messages the queue gets (rule Q21); empty: all."""
     give_up_after_ms: int | None = None
     """A failure is final this long after the first delivery (rule Q5)."""
+    on_dead: str = "skip"
+    """What a final failure does in an ordered queue: "skip" the message, or "pause" its key behind it."""
     paused_keys: Mapping[int, bytes] = field(default_factory=dict, hash=False, repr=False)
     """The keys whose messages are not leased, by their `order_key` (rule Q25)."""
 
@@ -102,7 +106,7 @@ def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSetti
     if settings.order != "none" and is_task_queue(
         topic.name, group
     ):  # from queue defaults, or stored earlier
-        return replace(settings, order="none")
+        return replace(settings, order="none", on_dead="skip")
     return settings
 
 
@@ -177,7 +181,17 @@ def changed(
         if level < FAIR_ORDER_LEVEL:
             raise InvalidConfig(key=key, reason="a queue cannot have both an order and fair turns")
         check_fair_order(key, settings.fair, settings.order)
+    check_key_settings(settings)
     return settings
+
+
+def check_key_settings(settings: QueueSettings) -> None:
+    """Raise InvalidConfig if paused keys or `on_dead` lack their order, or if too many keys are paused."""
+    if settings.on_dead == "pause":
+        _choice_parser("key", "strict")("order", settings.order)
+    if settings.paused_keys:
+        _choice_parser("key")("order", settings.order)
+        _integer_parser(0, KEYS_MAX)("paused_keys", str(len(settings.paused_keys)))
 
 
 def level_of(key: str) -> int:
@@ -364,6 +378,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "fair": _Setting("fair", _parse_fair, level=QUEUE_RULES_LEVEL),
     "filter": _Setting("filter", _parse_filter, level=QUEUE_RULES_LEVEL),
     "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms"), level=QUEUE_RULES_LEVEL),
+    "on_dead": _Setting("on_dead", _choice_parser("skip", "pause"), level=PAUSED_KEYS_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""
 _GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret" and not level_of(key))

@@ -283,7 +283,11 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     fair = made.more.get("fair")
     if fair and made.order != "none" and (fair, made.order) != ("key", "key"):
         raise ValueError('fair: needs the order "none", unless both fair and order are "key"')
-    if fair and made.order == "key":  # as a mere fallback, the order would yield to `fair` in a new group
+    pauses_keys = made.more.get("on_dead") == "pause"
+    if pauses_keys and made.order == "none":
+        raise ValueError('on_dead: "pause" needs the order "key" or "strict"')
+    if pauses_keys or (fair and made.order == "key"):
+        # As a mere fallback, the order would yield to `fair` in a new group.
         made = msgspec.structs.replace(made, chosen=made.chosen | {"order"})
     count = made.retries
     if not isinstance(count, int) and changes.get("backoff") and "retries" not in changes:

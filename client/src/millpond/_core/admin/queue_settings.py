@@ -21,6 +21,8 @@ Kind = Literal["waits", "seconds", "count", "number", "flag", "text"]
 """The type of a queue setting's value."""
 Order = Literal["none", "key", "strict"]
 """A queue's ordering mode: unordered, in order per key, or in order per partition."""
+ON_DEAD: Final = ("skip", "pause")
+"""The values of `on_dead`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +68,13 @@ class QueueSettings(AsDict):
     handler, but it cuts a retry delay short for one last attempt. If it elapses during an attempt, that
     attempt's failure is final even though `is_last_attempt` was false. A redrive restarts the clock.
     """
+    on_dead: Literal["skip", "pause"] = "skip"
+    """What happens to a key when one of its messages fails permanently. With `"skip"`, its next message runs.
+    With `"pause"`, the failed message keeps its place and holds the key: `retry_now` runs it again, and
+    `resume_queue` with `keys` skips it. `"pause"` requires the queue's `order` to be `"key"` or `"strict"`.
+    """
+    paused_keys: int = 0
+    """The number of keys that `pause_queue` has paused. `paused_keys()` lists them."""
 
 
 class QueueChanges(TypedDict, total=False):
@@ -79,6 +88,7 @@ class QueueChanges(TypedDict, total=False):
     depth: int | EllipsisType | None
     dead_letter: bool | EllipsisType | None
     order: Order | EllipsisType | None
+    on_dead: Literal["skip", "pause"] | EllipsisType | None
     fair: str | EllipsisType | None
     filter: str | EllipsisType | None
     webhook: str | EllipsisType | None
@@ -112,6 +122,13 @@ QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {
         "Process messages in order per key (key) or per partition (strict).",
         choices=get_args(Order),
     ),
+    "on_dead": Setting(
+        "text",
+        "In an ordered queue, skip a message that failed permanently, or pause its key.",
+        "skip|pause",
+        choices=ON_DEAD,
+        is_valid=lambda text: text in ON_DEAD,
+    ),
     "fair": Setting(
         "text", "Share workers fairly by key or header value.", "key|header:NAME", is_valid=is_fair_option
     ),
@@ -133,11 +150,11 @@ _PARSERS: Final[Mapping[Kind, Callable[[str], Any]]] = {
 }
 
 
-def parse_settings(texts: Mapping[str, str]) -> QueueSettings:
+def parse_settings(texts: Mapping[str, str], paused_keys: int = 0) -> QueueSettings:
     """Parse the settings that a broker reports. Unknown ones, from a later version, are ignored."""
     known = texts.keys() & QUEUE_SETTINGS.keys() & QueueSettings.__annotations__.keys()
     values = {key: _PARSERS[QUEUE_SETTINGS[key].kind](texts[key]) for key in known}
-    return QueueSettings(paused=texts.get("paused") == "true", **values)
+    return QueueSettings(paused=texts.get("paused") == "true", paused_keys=paused_keys, **values)
 
 
 def encode_settings(values: Mapping[str, Any]) -> tuple[dict[str, str], list[str]]:

@@ -244,6 +244,8 @@ def encode(snapshot: Snapshot) -> bytes:
     if any("other_keys" in user for user in snapshot.requests.get("users", ())):
         # Earlier versions do not know this field, and so refuse the snapshot before they restore anything.
         values["has_other_keys"] = True
+    if any("paused_keys" in queue for queue in snapshot.requests.get("queues", ())):
+        values["has_paused_keys"] = True  # for the same reason
     body = json.dumps(values, separators=(",", ":")).encode()
     return f"{MAGIC} {FORMAT} {len(body)} {crc32c(body):08x}\n".encode() + body
 
@@ -264,6 +266,7 @@ def decode(data: bytes) -> Snapshot:
         raise CorruptBatch(reason="its checksum is wrong")
     values = json.loads(body)
     values.pop("has_other_keys", None)
+    values.pop("has_paused_keys", None)
     if unknown := values.keys() - Snapshot.__dataclass_fields__.keys():
         raise UnsupportedFormat(what=f"the backup has {min(unknown)}, which this version does not know")
     stamps = _parse_stamps(*values.get("requests", {}).pop("stamps", ((), None)))

@@ -77,12 +77,16 @@ class Stored(NamedTuple):
     """Whether a token, user, rule or member was ever removed, as far as the brokers remember."""
 
 
-async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
-    """Read topics, queues and rights."""
+async def read_metadata(
+    connection: Connection, deadline: Deadline, *, with_paused_keys: bool = False
+) -> Stored:
+    """Read topics, queues and rights. `with_paused_keys` adds the pages of a queue's paused keys to its
+    request. Otherwise such a queue appears as paused.
+    """
     found: pb.StoredMetadata = await connection.call_any(
         BACKUP,
         "ReadMetadata",
-        pb.ReadMetadataRequest(),
+        pb.ReadMetadataRequest(with_paused_keys=with_paused_keys),
         deadline,
         accept=lambda answer: answer.version >= connection.view.version,
     )
@@ -97,6 +101,10 @@ async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
         for each in found.topics
     }
     whole = MessageToDict(found, preserving_proto_field_name=True)
+    paused_keys = {(each["topic"], each["group"]): each["pages"] for each in whole.pop("paused_keys", ())}
+    for queue in whole.get("queues", ()):
+        if pages := paused_keys.get((queue["topic"], queue["group"])):
+            queue["paused_keys"] = pages
     others = ("cluster_id", "version", "topics", "has_withdrawals")
     requests = {name: its for name, its in whole.items() if name not in others}
     return Stored(found.cluster_id, topics, requests, found.has_withdrawals)

@@ -13,6 +13,8 @@ from google.protobuf.message import Message
 from millpond._core.backup.snapshot import GroupPosition, QueueProgress
 from millpond._transport.admin.access import ACCESS
 from millpond._transport.admin.groups import ask_coordinator
+from millpond._transport.admin.metadata import wait_for_all_leaders
+from millpond._transport.admin.queues import REQUEST_KEYS_MAX, change_paused_keys
 from millpond._transport.admin.rights import RIGHTS
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.backup.calls import ask_leader, topic_of
@@ -305,6 +307,8 @@ async def repeat(
             stored["lifetime_ms"] = int(expires_ms) - now_ms
     if kind == "members":  # a tenant's topics are restored first
         fields["adopt"] = True
+    pages = stored.get("paused_keys", ())  # of a queue
+    stored = {key: value for key, value in stored.items() if key != "paused_keys"}
     body = {field: [stored] if field == "added" else stored} if field else stored
     request = ParseDict({**body, **fields}, message())
     try:
@@ -312,4 +316,19 @@ async def repeat(
     except InvalidRequest as error:
         return str(error)
     await connection.newer_than(response.version - 1, connection.deadline(None))
+    if pages:
+        await _pause_keys(connection, stored["topic"], stored["group"], pages, response.version)
     return ""
+
+
+async def _pause_keys(
+    connection: Connection, topic: str, group: str, pages: Sequence[str], version: int
+) -> None:
+    """Pause a restored queue's keys. An error ends the restore or the promotion before the queue delivers
+    anything (rule Q25). `version` is that of the metadata with the queue.
+    """
+    await wait_for_all_leaders(connection, version, connection.deadline(None))  # any broker may get the keys
+    keys = [base64.b64decode(text) for page in pages for text in page.split(",")]
+    for start in range(0, len(keys), REQUEST_KEYS_MAX):  # each part has its own timeout
+        some = keys[start : start + REQUEST_KEYS_MAX]
+        await change_paused_keys(connection, topic, group, some, connection.deadline(None), pause=True)

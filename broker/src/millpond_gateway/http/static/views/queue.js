@@ -78,6 +78,7 @@ function Settings({ topic, group }) {
     ["Maximum depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
     ["Rate limit", queue.rate === null ? "no limit" : `${queue.rate} per second`],
     ["Order", queue.order],
+    ["After a permanent failure", queue.order === "none" ? null : queue.on_dead === "pause" ? "pause the key" : "continue with the key"],
     ["Fair scheduling", queue.fair || null],
     ["Give up after", queue.give_up_after ? duration(queue.give_up_after) : null],
     ["Filter", queue.filter ? html`<code>${queue.filter}</code>` : null],
