@@ -8,10 +8,10 @@ backups store: its keys in base64, sorted and separated by commas.
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, KeysView, Mapping
 from functools import cached_property
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 import mmh3
 
@@ -41,6 +41,23 @@ class _Bucket(dict[int, bytes]):
 
 
 _EMPTY: Final = _Bucket()
+
+
+class _Numbers(KeysView[int]):
+    """The numbers of some paused keys. Each leader subtracts the new ones from the old after a change."""
+
+    def __init__(self, keys: PausedKeys, buckets: Mapping[int, _Bucket]) -> None:
+        super().__init__(keys)
+        self.buckets: Final = buckets
+
+    def __iter__(self) -> Iterator[int]:
+        return chain.from_iterable(self.buckets.values())
+
+    def __sub__(self, other: Iterable[Any]) -> set[int]:
+        if not isinstance(other, _Numbers):
+            return set(self).difference(other)
+        pairs = ((ours, other.buckets.get(index, _EMPTY)) for index, ours in self.buckets.items())
+        return set().union(*(ours.keys() - theirs.keys() for ours, theirs in pairs if ours is not theirs))
 
 
 class PausedKeys(Mapping[int, bytes]):
@@ -98,6 +115,10 @@ class PausedKeys(Mapping[int, bytes]):
     def all_keys(self) -> Iterator[bytes]:
         """Iterate over the keys themselves, much faster than `values()`."""
         return chain.from_iterable(bucket.values() for bucket in self._buckets.values())
+
+    def keys(self) -> KeysView[int]:
+        """Return the numbers. The difference of two such views skips the buckets that they share."""
+        return _Numbers(self, self._buckets)
 
     def __contains__(self, number: object) -> bool:
         return isinstance(number, int) and number in self._buckets.get(number >> _BUCKET_SHIFT, _EMPTY)

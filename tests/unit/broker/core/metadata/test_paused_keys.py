@@ -36,7 +36,9 @@ def test_random_changes_agree_with_a_set_and_survive_a_snapshot():
     keys = [b"", b",", *(dice.randbytes(dice.randint(1, 9)) for _ in range(600))]
     for _ in range(30):
         pause, resume = dice.sample(keys, 200), dice.sample(keys, 100)
+        before = paused(c)
         c.must(ChangePausedKeys(*QUEUE, tuple(pause), tuple(resume)))
+        assert before.keys() - paused(c).keys() == {order_key(key) for key in model & {*resume}}
         model = (model | {*pause}) - {*resume}
         assert dict(paused(c)) == {order_key(key): key for key in model}
         again = from_snapshot(json.loads(json.dumps(to_snapshot(c.image))))
