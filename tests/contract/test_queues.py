@@ -210,7 +210,7 @@ def test_a_message_is_found_in_each_of_its_states(make):
     assert (state(), counts(queue), keys_in(queue, "leased")) == (("leased", 0, ""), {"leased": 1}, [b"job"])
     message.reject("no address").result()
     assert state() == ("dead", 1, "no address")
-    assert [queue.redrive(key=b"job", dry_run=is_dry) for is_dry in (True, False, False)] == [1, 1, 0]
+    assert [queue.redrive(keys=[b"job"], dry_run=is_dry) for is_dry in (True, False, False)] == [1, 1, 0]
     again = take(worker)
     assert (again.id, again.value, again.is_redriven, message.is_redriven) == (message.id, b"v", True, False)
     again.nack(delay=3600, reason="refused").result()
@@ -232,7 +232,7 @@ def test_a_message_that_waits_is_cancelled_and_one_that_has_ended_is_not(queue):
     assert cancel(queue, b"dead") == ("dead", True)
     assert cancel(queue, b"failed") == ("cancelled", True)
     assert cancel(queue, b"other") is None
-    assert queue.redrive(key=b"dead") == 1
+    assert queue.redrive(keys=[b"dead"]) == 1
     assert cancel(queue, b"dead") == ("cancelled", True)
     assert queue.find_message(key=b"dead").state == "settled"
 
@@ -284,7 +284,7 @@ def test_dead_letters_are_chosen_by_id_reason_time_and_number(queue, verb):
     assert (change(dry_run=True), change(since=now + timedelta(hours=1))) == (5, 0)
     assert (change(id=ids[b"b"]), change(reason="bad d"), change(limit=1)) == (1, 1, 1)
     assert (keys_in(queue, "dead"), counts(queue)["dead"]) == ([b"c", b"e"], 2)
-    assert (change(since=now - timedelta(hours=1)), change(), queue.redrive(key=b"a")) == (2, 0, 0)
+    assert (change(since=now - timedelta(hours=1)), change(), queue.redrive(keys=[b"a"])) == (2, 0, 0)
     assert counts(queue) == ({} if verb == "purge" else {"ready": 5})
 
 
@@ -305,7 +305,7 @@ def test_a_purge_of_dead_letters_spares_one_that_is_redriven_while_it_lists_them
 
     async def find_and_redrive(admin, *given):
         found = await find(admin, *given)
-        redriven.append(await admin.redrive(queue.topic, queue.group, key=b"b"))
+        redriven.append(await admin.redrive(queue.topic, queue.group, keys=[b"b"]))
         return found
 
     def select_and_redrive(messages, *given):

@@ -137,7 +137,7 @@ async def name_leftovers(client, queue):
 
 @row("redrive retry_now replay")
 async def run_again(client, queue):
-    assert await client.admin.redrive(*queue, key=b"high dead") == 1
+    assert await client.admin.redrive(*queue, keys=[b"high dead"]) == 1
     assert await client.admin.redrive(*queue) == 1
     assert await client.admin.retry_now(*queue) == 2
     assert set(await delivered(client)) == READY | DEAD | WAITING

@@ -45,9 +45,9 @@ async def test_a_message_is_found_in_each_of_its_states(client, name):
         await (await take(worker)).reject("no address")
         found = await find()
         assert (found.state, found.id, found.attempts, found.reason) == ("dead", message.id, 2, "no address")
-        assert await client.admin.redrive(name, name, key=b"job") == 1
+        assert await client.admin.redrive(name, name, keys=[b"job"]) == 1
         assert (await find()).state in ("ready", "leased")
-        assert await client.admin.redrive(name, name, key=b"job") == 0
+        assert await client.admin.redrive(name, name, keys=[b"job"]) == 0
         again = await take(worker)
         assert (again.id, again.is_redriven, message.is_redriven) == (message.id, True, False)
         await again.ack()
@@ -79,7 +79,7 @@ async def test_wrong_questions_are_refused(client, name):
     with pytest.raises(TypeError, match="key must be bytes"):
         await client.admin.find_message(name, name, key="job")
     with pytest.raises(InvalidConfig, match="cannot be combined"):
-        await client.admin.redrive(name, name, key=b"job", reason="no")
+        await client.admin.redrive(name, name, keys=[b"job"], reason="no")
 
 
 # --- cancelling ----------------------------------------------------------------------------------------

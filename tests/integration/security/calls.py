@@ -207,6 +207,11 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     ),
     "QueueService/Describe": _queue(queues_pb2.DescribeWorkRequest),
     "QueueService/List": _queue(queues_pb2.ListWorkRequest, state=queues_pb2.WORK_STATE_READY, limit=1),
+    "QueueService/Select": _queue(queues_pb2.SelectWorkRequest, states=[queues_pb2.WORK_STATE_READY]),
+    "QueueService/ChangeSelected": lambda made: queues_pb2.ChangeSelectedRequest(
+        selection=_queue(queues_pb2.SelectWorkRequest, states=[queues_pb2.WORK_STATE_WAITING])(made),
+        action=queues_pb2.WORK_ACTION_SKIP,
+    ),
     "QueueService/Find": _queue(queues_pb2.FindWorkRequest, key=b"k"),
     "QueueService/Cancel": _queue(queues_pb2.CancelWorkRequest, offset=1 << 40),
     "QueueService/Change": _queue(queues_pb2.ChangeWorkRequest),

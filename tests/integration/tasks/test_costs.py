@@ -277,7 +277,7 @@ def redrive(world, job):
         port = jobs.port
         if isinstance(port, ClusterPort):
             topic = port._topic("default")
-            return await port._client.admin.redrive(topic, topic, key=job.encode())
-        return port._holder.port._queue("default").redrive("tasks", key=job.encode())
+            return await port._client.admin.redrive(topic, topic, keys=[job.encode()])
+        return port._holder.port._queue("default").redrive("tasks", keys=[job.encode()])
 
     assert world.app.session.call(work) == 1

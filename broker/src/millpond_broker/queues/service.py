@@ -10,7 +10,7 @@ stored (rule Q4). The caller sets the deadline.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -43,6 +43,7 @@ from millpond_broker.core.queues.administration import (
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
 from millpond_broker.core.queues.machine import ReadProgress
+from millpond_broker.core.queues.selection import Action, Selected, Selection
 from millpond_broker.core.queues.settings import effective_settings_of, is_dead_letter_topic
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
@@ -64,6 +65,7 @@ from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.queues.registry import QueueRegistry
+from millpond_broker.queues.selections import ListPage, Selections
 from millpond_broker.queues.single_messages import Cancelled, Found, SingleMessages
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
@@ -160,6 +162,7 @@ class WorkQueues:
         self._joined = TransactionalMessages(self._dispatchers, clock, ask_transactions)
         self._sessions: WeakKeyDictionary[WorkSession, None] = WeakKeyDictionary()
         self._single = SingleMessages(self._dispatchers, clock)
+        self._selections = Selections(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers, clock.now_ms)
         """Restores records and queues from backups."""
         self.saving: Final = Saving(partitions, self._read_part_for_backup, self._dispatchers, clock.now_ms)
@@ -227,9 +230,10 @@ class WorkQueues:
         return leader.config.leader_epoch
 
     async def list_records(
-        self, queue: Queue, state: State, start: int, limit: int, *, reason: str
+        self, queue: Queue, state: State, start: int, limit: int, *, reason: str, at_ms: int | None = None
     ) -> list[Listed]:
         """Return the messages in this state from offset `start` on, whose latest failure has `reason` in it.
+        `at_ms`: judge their delays at this time, and not now.
 
         Raises BrokerNotReady if the page would be short only because the filter is behind, or while a new
         leader does not know what its predecessor has committed (rule 7).
@@ -246,7 +250,7 @@ class WorkQueues:
         gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
         parts = pairwise([start, *listing_ends(table, state, start)])
         for first, end in [between for part in parts for between in gaps.missing(*part)]:
-            now_ms = self._clock.now_ms()
+            now_ms = at_ms or self._clock.now_ms()
             listed += list_records(table, state, now_ms, first, limit - len(listed), reason=reason, end=end)
             if len(listed) >= limit:
                 return listed
@@ -256,6 +260,31 @@ class WorkQueues:
         if may_be_incomplete and lists_backlog(table, state, self._clock.now_ms()):
             raise BrokerNotReady(reason="the queue's filter is still reading its backlog")
         return listed
+
+    def select(self, queue: Queue, selection: Selection, limit: int) -> AsyncGenerator[Selected]:
+        """Yield the selected messages. `limit`: the caller is likely to stop after this many; 0: never."""
+        partition = self._partitions.find(queue.topic_id, queue.number)
+        return self._selections.find(
+            queue.group, partition, selection, self._lister(queue, 0 if selection.letters_of else limit)
+        )
+
+    async def change_selected(
+        self, queue: Queue, selection: Selection, action: Action, leader_epoch: int | None, limit: int
+    ) -> int:
+        """Change the selected messages, and return how many. `leader_epoch`: as in `change`. A purge
+        takes only the first `limit` messages, unless that is 0.
+        """
+        partition = self._partitions.find(queue.topic_id, queue.number)
+        start, end = selection.offsets
+        selection = selection._replace(offsets=Range(start, partition.resumed_at(end, leader_epoch)))
+        return await self._selections.change(
+            queue.group, partition, selection, self._lister(queue), action, limit
+        )
+
+    def _lister(self, queue: Queue, limit: int = 0) -> ListPage:
+        return lambda state, start, reason, at_ms: self.list_records(
+            queue, state, start, limit or LISTED_MAX, reason=reason, at_ms=at_ms
+        )
 
     async def find(self, queue: Queue, key: bytes) -> Found | None:
         """Return the newest message with this key, and its state; None if the partition has none."""
@@ -289,12 +318,14 @@ class WorkQueues:
         reopen: Sequence[Range],
         *,
         spares_redriven: bool = False,
+        replaces_letters: bool = False,
         leader_epoch: int | None = None,
     ) -> Changed:
         """Settle messages, and reopen settled ones. The change is durable when this returns.
 
         `spares_redriven`: do not settle dead letters that are being redriven. `leader_epoch`: the epoch in
         which the caller has seen the messages. Messages that the log has lost since are skipped.
+        `replaces_letters`: the caller will discard the dead letters of `reopen`, so none of these may be missed.
         """
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
@@ -306,6 +337,8 @@ class WorkQueues:
             table = await call.wait_for_table()  # only now, since it may have been loaded again meanwhile
             settle = _without_lost(dispatcher.partition, settle, leader_epoch)
             reopen = _without_lost(dispatcher.partition, reopen, leader_epoch)
+            if replaces_letters:
+                _check_reopenable(table, OffsetSet(reopen))
             if spares_redriven:
                 settle = without_redriven(table, settle)
             count_hidden = hidden_offset_counter(dispatcher.partition)
@@ -527,6 +560,17 @@ def _without_lost(partition: Partition, ranges: Sequence[Range], leader_epoch: i
     """Return the offsets that still have the records which they had in a leader epoch (rule 3)."""
     kept_end = partition.resumed_at(max((part.end for part in ranges), default=0), leader_epoch)
     return [Range(part.start, min(part.end, kept_end)) for part in ranges if part.start < kept_end]
+
+
+def _check_reopenable(table: LeaseTable, records: OffsetSet) -> None:
+    """Raise unless each of these records is stored as settled, or is going to run (rule Q10)."""
+    if records.count_before(table.log_start):
+        raise InvalidRequest(reason="retention has just deleted a message; repeat the redrive")
+    settling = (part for step in table.changes.unstored_steps() for part in step.settled)
+    if any(at in records for at in table.letters.offsets()) or any(
+        any(records.within(*it)) for it in settling
+    ):
+        raise BrokerNotReady(reason="a message is still being settled")
 
 
 def _receivable(table: LeaseTable, now: float) -> bool:

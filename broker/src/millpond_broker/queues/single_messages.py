@@ -7,9 +7,9 @@ stored. `core/queues/key_search.py` and `core/queues/cancelling.py` decide.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import (
@@ -30,6 +30,8 @@ from millpond_broker.queues.flush_timer import AWAITED_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
+
+T = TypeVar("T")
 
 SEARCHES_MAX: Final = 4
 """For how many groups a partition keeps an index of keys. The least recently used index is dropped."""
@@ -61,6 +63,43 @@ class Cancelled(NamedTuple):
     never_ran: bool
 
 
+class PacedLog:
+    """The committed records of a partition, for a search that must not hold up the event loop."""
+
+    def __init__(self, partition: Partition) -> None:
+        bounds, _ = partition.offsets(None)
+        self._partition = partition
+        self._preloaded = asyncio.Event()
+        """Clear while the search waits for the disk."""
+        self._preloaded.set()
+        self.records: Final = Log(
+            partition.name,
+            bounds.log_start,
+            bounds.high_watermark,
+            partial(_read, partition),
+            self._is_cached,
+        )
+
+    def _is_cached(self, offset: int, bytes_max: int) -> bool:
+        if not self._partition.is_cached(offset, bytes_max, self._preloaded.set):
+            self._preloaded.clear()
+        return self._preloaded.is_set()
+
+    async def paced(self, steps: Iterable[T | None]) -> AsyncIterator[T]:
+        """Yield the results of a search, and let other tasks run after each of its steps."""
+        for result in steps:
+            if result is not None:
+                yield result
+            await asyncio.sleep(0)
+            await self._preloaded.wait()
+
+    async def read(self, offset: int, bytes_max: int) -> list[Batch]:
+        await asyncio.sleep(0)
+        if not self._is_cached(offset, bytes_max):
+            await self._preloaded.wait()
+        return _read(self._partition, offset, bytes_max)
+
+
 class SingleMessages:
     """Finds messages by their keys, and cancels them."""
 
@@ -80,29 +119,16 @@ class SingleMessages:
         await partition.confirm_leadership()
         queue = group, partition.topic_id, partition.name.partition
         table = await self._dispatchers.view(*queue)
-        bounds, _ = partition.offsets(None)
         searches = self._searches.setdefault(leader, {})
         search = searches.pop(group, None) or KeySearch(group)
         searches[group] = search  # at the end, as the most recently used
         if len(searches) > SEARCHES_MAX:
             del searches[next(iter(searches))]
-        preloaded = asyncio.Event()  # clear while the search waits for the disk
-
-        def is_cached(offset: int, bytes_max: int) -> bool:
-            if not partition.is_cached(offset, bytes_max, preloaded.set):
-                preloaded.clear()
-            return preloaded.is_set()
-
-        preloaded.set()
-        records = Log(
-            partition.name, bounds.log_start, bounds.high_watermark, partial(_read, partition), is_cached
-        )
+        paced = PacedLog(partition)
         message = None
         try:
-            for message in search.search(key, records, table):
-                if message is None:
-                    await asyncio.sleep(0)
-                    await preloaded.wait()
+            async for found in paced.paced(search.search(key, paced.records, table)):
+                message = found
         except OffsetOutOfRange:
             raise BrokerNotReady(reason="retention has removed messages during the search") from None
         if message is None:
@@ -203,14 +229,11 @@ async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) 
     """
     unchecked = sorted((offset for offset in keys if offset < end), reverse=True)
     matching = []
+    log = PacedLog(partition)
     while unchecked:
-        await asyncio.sleep(0)
         offsets = [unchecked.pop()]
-        preloaded = asyncio.Event()
         try:
-            if not partition.is_cached(offsets[0], 1, preloaded.set):
-                await preloaded.wait()
-            batches = _read(partition, offsets[0], 1)
+            batches = await log.read(offsets[0], 1)
         except OffsetOutOfRange:
             continue
         for batch in batches:

@@ -57,6 +57,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "ListPausedKeysRequest": ("topic", "group"),
         "ListSchemasRequest": ("subject",),
         "FindWorkRequest": ("group",),
+        "SelectWorkRequest": ("group",),
         "ListWorkRequest": ("group",),
         "MeasureRequest": ("topic_prefix",),
         "PartitionChange": ("topic",),

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -23,14 +24,16 @@ from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 from millpond.wire.fair import checked_fair
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
-from millpond.wire.ranges import Range
+from millpond.wire.ranges import OFFSET_MAX, Range
 from millpond.wire.records.batch import encode_batch
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.disclosure import Content
-from millpond_broker.core.queues.administration import Listed, State
+from millpond_broker.core.queues.administration import LISTED_MAX, Listed, State
+from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
-from millpond_broker.core.queues.progress import Limit
+from millpond_broker.core.queues.progress import Limit, awaits_operator
+from millpond_broker.core.queues.selection import Action, Selected, Selection
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.service import Queue, Wanted
@@ -73,6 +76,7 @@ _OfQueue = (
     | pb.FindWorkRequest
     | pb.CancelWorkRequest
     | pb.ChangeWorkRequest
+    | pb.SelectWorkRequest
     | pb.ReceiveRequest
     | pb.SettleRequest
     | pb.ExtendRequest
@@ -91,7 +95,11 @@ _STATES: Final = {
 _STATE_NUMBERS: Final = {state: number for number, state in _STATES.items()} | {
     State.SETTLED: pb.WORK_STATE_SETTLED
 }
-
+_ACTIONS: Final[Mapping[int, Action]] = {
+    pb.WORK_ACTION_PURGE: "purge",
+    pb.WORK_ACTION_RETRY: "retry",
+    pb.WORK_ACTION_SKIP: "skip",
+}
 
 PARTITIONS_MAX: Final = 128
 """The most partitions in one request."""
@@ -128,6 +136,8 @@ class QueueService:
             "Find": unary(pb.FindWorkRequest, self._find),
             "Cancel": unary(pb.CancelWorkRequest, self._cancel),
             "Change": unary(pb.ChangeWorkRequest, self._change),
+            "Select": unary(pb.SelectWorkRequest, self._select),
+            "ChangeSelected": unary(pb.ChangeSelectedRequest, self._change_selected),
             "Receive": unary(pb.ReceiveRequest, self._receive),
             "Settle": unary(pb.SettleRequest, self._settle),
             "Extend": unary(pb.ExtendRequest, self._extend),
@@ -184,6 +194,9 @@ class QueueService:
             dead_here=described.dead_here,
             trimmed=described.is_trimmed,
             unjudged=described.unjudged,
+            blocked_keys=described.blocked_keys,
+            ordered=described.is_ordered,
+            ttl_ms=described.ttl_ms,
             reopenable=reopenable,
             settings=settings,
         )
@@ -204,6 +217,40 @@ class QueueService:
         leader_epoch = queues.leader_epoch(queue)
         listed = await queues.list_records(queue, state, start, request.limit, reason=request.reason)
         return pb.ListWorkResponse(messages=[_encode_listed(message, leader_epoch) for message in listed])
+
+    async def _select(self, request: pb.SelectWorkRequest) -> pb.SelectWorkResponse:
+        queues, queue = self._broker.queues(), _queue_of(request)
+        leader_epoch = queues.leader_epoch(queue)
+        limit = min(request.limit, LISTED_MAX)
+        messages = list[pb.ListedWork]()
+        counts, reasons = Counter[int](), Counter[str]()
+        oldest = None
+        async with aclosing(queues.select(queue, _decode_selection(request), limit)) as selected:
+            async for found in selected:
+                if limit:
+                    messages.append(_encode_selected(found, leader_epoch))
+                    if len(messages) == limit:
+                        break
+                    continue
+                counts[_STATE_NUMBERS[found.state]] += 1
+                if found.state is not State.DEAD and oldest is None:
+                    oldest = found.listed.offset
+                if reason := found.listed.reason[:REASON_CHARACTERS_MAX]:
+                    reasons[reason if reason in reasons or len(reasons) < REASONS_MAX else OTHER_REASONS] += 1
+        return pb.SelectWorkResponse(messages=messages, counts=counts, reasons=reasons, oldest_offset=oldest)
+
+    async def _change_selected(self, request: pb.ChangeSelectedRequest) -> pb.ChangeSelectedResponse:
+        action = _ACTIONS.get(request.action)
+        if action is None:
+            raise InvalidRequest(reason=f"action {request.action} is not supported")
+        changed = await self._broker.queues().change_selected(
+            _queue_of(request.selection),
+            _decode_selection(request.selection),
+            action,
+            _epoch_of(request),
+            request.selection.limit,
+        )
+        return pb.ChangeSelectedResponse(changed=changed)
 
     async def _find(self, request: pb.FindWorkRequest) -> pb.FindWorkResponse:
         if seconds := read_wait_seconds():
@@ -257,6 +304,7 @@ class QueueService:
             settle,
             reopen,
             spares_redriven=request.spares_redriven,
+            replaces_letters=request.replaces_letters,
             leader_epoch=_epoch_of(request),
         )
         return pb.ChangeWorkResponse(settled=changed.settled, reopened=changed.reopened)
@@ -360,7 +408,7 @@ def _queue_of(request: _OfQueue) -> Queue:
     return Queue(request.group, request.topic_id, request.partition)
 
 
-def _epoch_of(request: pb.ChangeWorkRequest | pb.CancelWorkRequest) -> int | None:
+def _epoch_of(request: pb.ChangeWorkRequest | pb.ChangeSelectedRequest | pb.CancelWorkRequest) -> int | None:
     return request.leader_epoch if request.HasField("leader_epoch") else None
 
 
@@ -370,8 +418,32 @@ def _encode_listed(listed: Listed, leader_epoch: int) -> pb.ListedWork:
         offset=listed.offset,
         failures=listed.failures,
         reason=listed.reason,
-        due_ms=listed.due_ms,
+        due_ms=0 if awaits_operator(listed.due_ms) else listed.due_ms,
         worker_id=listed.worker,
+        awaits_operator=awaits_operator(listed.due_ms),
+    )
+
+
+def _encode_selected(found: Selected, leader_epoch: int) -> pb.ListedWork:
+    message = _encode_listed(found.listed, leader_epoch)
+    message.limited = found.is_limited
+    message.paused = found.is_paused
+    return message
+
+
+def _decode_selection(request: pb.SelectWorkRequest) -> Selection:
+    states = [state for state, number in _STATE_NUMBERS.items() if number in request.states]
+    if not states or (State.SETTLED in states and not request.keys):
+        raise InvalidRequest(reason="a selection needs states, and keys for settled messages")
+    return Selection(
+        states,
+        Range(request.start, request.end if request.HasField("end") else OFFSET_MAX),
+        dict.fromkeys(request.keys),
+        request.reason,
+        request.only_blocking,
+        request.only_failed,
+        request.group if request.own_letters else "",
+        (request.origin.partition, request.origin.offset) if request.HasField("origin") else None,
     )
 
 

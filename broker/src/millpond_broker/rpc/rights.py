@@ -191,6 +191,10 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "QueueService/Find": _served(_SEES_QUEUE),
         "QueueService/Cancel": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Change": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
+        "QueueService/Select": _served(_SEES_QUEUE),
+        "QueueService/ChangeSelected": MethodRights(
+            (_group(_ADMINISTER, "selection.group"), _topic(_READ, "selection.topic_id"))
+        ),
         "QueueService/Receive": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
         "QueueService/Settle": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
         "QueueService/Extend": MethodRights(_CONSUME_RIGHTS),

@@ -200,6 +200,61 @@ func (WorkState) EnumDescriptor() ([]byte, []int) {
 	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{2}
 }
 
+type WorkAction int32
+
+const (
+	WorkAction_WORK_ACTION_UNSPECIFIED WorkAction = 0
+	// Settles the messages at one instant: none of them is leased afterwards.
+	WorkAction_WORK_ACTION_PURGE WorkAction = 1
+	// Ends their delays, and their waits for a token or an operator.
+	WorkAction_WORK_ACTION_RETRY WorkAction = 2
+	// Turns the messages that await an operator into dead letters.
+	WorkAction_WORK_ACTION_SKIP WorkAction = 3
+)
+
+// Enum value maps for WorkAction.
+var (
+	WorkAction_name = map[int32]string{
+		0: "WORK_ACTION_UNSPECIFIED",
+		1: "WORK_ACTION_PURGE",
+		2: "WORK_ACTION_RETRY",
+		3: "WORK_ACTION_SKIP",
+	}
+	WorkAction_value = map[string]int32{
+		"WORK_ACTION_UNSPECIFIED": 0,
+		"WORK_ACTION_PURGE":       1,
+		"WORK_ACTION_RETRY":       2,
+		"WORK_ACTION_SKIP":        3,
+	}
+)
+
+func (x WorkAction) Enum() *WorkAction {
+	p := new(WorkAction)
+	*p = x
+	return p
+}
+
+func (x WorkAction) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (WorkAction) Descriptor() protoreflect.EnumDescriptor {
+	return file_millpond_v1_queues_proto_enumTypes[3].Descriptor()
+}
+
+func (WorkAction) Type() protoreflect.EnumType {
+	return &file_millpond_v1_queues_proto_enumTypes[3]
+}
+
+func (x WorkAction) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use WorkAction.Descriptor instead.
+func (WorkAction) EnumDescriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{3}
+}
+
 type WorkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set only in the first request of a stream.
@@ -1488,7 +1543,13 @@ type DescribeWorkResponse struct {
 	// How many messages a `Change` with the request's `reopen` would reopen. Absent in a dead-letter topic.
 	Reopenable *uint64 `protobuf:"varint,15,opt,name=reopenable,proto3,oneof" json:"reopenable,omitempty"`
 	// Absent: the topic has no queue for this group.
-	Settings      *DeliverySettings `protobuf:"bytes,16,opt,name=settings,proto3" json:"settings,omitempty"`
+	Settings *DeliverySettings `protobuf:"bytes,16,opt,name=settings,proto3" json:"settings,omitempty"`
+	// In an ordered queue: the keys whose first message waits for a delay, a limit or an operator.
+	BlockedKeys uint64 `protobuf:"varint,17,opt,name=blocked_keys,json=blockedKeys,proto3" json:"blocked_keys,omitempty"`
+	// Whether the queue's settings or its latest workers ask for an order.
+	Ordered bool `protobuf:"varint,18,opt,name=ordered,proto3" json:"ordered,omitempty"`
+	// The queue's time to live. 0: it has none.
+	TtlMs         uint64 `protobuf:"varint,19,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1633,6 +1694,27 @@ func (x *DescribeWorkResponse) GetSettings() *DeliverySettings {
 		return x.Settings
 	}
 	return nil
+}
+
+func (x *DescribeWorkResponse) GetBlockedKeys() uint64 {
+	if x != nil {
+		return x.BlockedKeys
+	}
+	return 0
+}
+
+func (x *DescribeWorkResponse) GetOrdered() bool {
+	if x != nil {
+		return x.Ordered
+	}
+	return false
+}
+
+func (x *DescribeWorkResponse) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
 }
 
 // The settings of a queue that decide when a ready message is delivered.
@@ -1966,7 +2048,13 @@ type ListedWork struct {
 	DueMs    uint64 `protobuf:"varint,4,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	WorkerId string `protobuf:"bytes,5,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
 	// The leader epoch to send with `offset` in a `Change` or `Cancel` request.
-	LeaderEpoch   *uint32 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	LeaderEpoch *uint32 `protobuf:"varint,6,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	// The message has failed permanently, and blocks its key until it is retried or skipped.
+	AwaitsOperator bool `protobuf:"varint,7,opt,name=awaits_operator,json=awaitsOperator,proto3" json:"awaits_operator,omitempty"`
+	// Only from `Select`: the message blocks its key while it waits for a token or a slot.
+	Limited bool `protobuf:"varint,8,opt,name=limited,proto3" json:"limited,omitempty"`
+	// Only from `Select` with keys: the message is the first that the pause of its key holds back.
+	Paused        bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2043,6 +2131,406 @@ func (x *ListedWork) GetLeaderEpoch() uint32 {
 	return 0
 }
 
+func (x *ListedWork) GetAwaitsOperator() bool {
+	if x != nil {
+		return x.AwaitsOperator
+	}
+	return false
+}
+
+func (x *ListedWork) GetLimited() bool {
+	if x != nil {
+		return x.Limited
+	}
+	return false
+}
+
+func (x *ListedWork) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+type SelectWorkRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Group     string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	TopicId   []byte                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Partition uint32                 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
+	// SETTLED needs `keys`, and selects the messages that have not expired and that the queue's filter accepts.
+	States []WorkState `protobuf:"varint,4,rep,packed,name=states,proto3,enum=millpond.v1.WorkState" json:"states,omitempty"`
+	// Empty: any key.
+	Keys [][]byte `protobuf:"bytes,5,rep,name=keys,proto3" json:"keys,omitempty"`
+	// Only messages whose latest failure reason contains this string.
+	Reason string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Only messages from offset `start` up to but excluding `end`.
+	Start uint64  `protobuf:"varint,7,opt,name=start,proto3" json:"start,omitempty"`
+	End   *uint64 `protobuf:"varint,8,opt,name=end,proto3,oneof" json:"end,omitempty"`
+	// Only messages that wait for something other than their turn.
+	OnlyBlocking bool `protobuf:"varint,9,opt,name=only_blocking,json=onlyBlocking,proto3" json:"only_blocking,omitempty"`
+	// With `only_blocking`: only messages that have failed.
+	OnlyFailed bool `protobuf:"varint,10,opt,name=only_failed,json=onlyFailed,proto3" json:"only_failed,omitempty"`
+	// In `<topic>.dlq`: only the dead letters of this group's queue on `<topic>`.
+	OwnLetters bool `protobuf:"varint,11,opt,name=own_letters,json=ownLetters,proto3" json:"own_letters,omitempty"`
+	// With `own_letters`: only the dead letters of this message.
+	Origin *MessageOrigin `protobuf:"bytes,12,opt,name=origin,proto3" json:"origin,omitempty"`
+	// The maximum number of messages to list, up to 10,000. 0: count them all instead.
+	Limit         uint32 `protobuf:"varint,13,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SelectWorkRequest) Reset() {
+	*x = SelectWorkRequest{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SelectWorkRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SelectWorkRequest) ProtoMessage() {}
+
+func (x *SelectWorkRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SelectWorkRequest.ProtoReflect.Descriptor instead.
+func (*SelectWorkRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *SelectWorkRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *SelectWorkRequest) GetTopicId() []byte {
+	if x != nil {
+		return x.TopicId
+	}
+	return nil
+}
+
+func (x *SelectWorkRequest) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *SelectWorkRequest) GetStates() []WorkState {
+	if x != nil {
+		return x.States
+	}
+	return nil
+}
+
+func (x *SelectWorkRequest) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *SelectWorkRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *SelectWorkRequest) GetStart() uint64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *SelectWorkRequest) GetEnd() uint64 {
+	if x != nil && x.End != nil {
+		return *x.End
+	}
+	return 0
+}
+
+func (x *SelectWorkRequest) GetOnlyBlocking() bool {
+	if x != nil {
+		return x.OnlyBlocking
+	}
+	return false
+}
+
+func (x *SelectWorkRequest) GetOnlyFailed() bool {
+	if x != nil {
+		return x.OnlyFailed
+	}
+	return false
+}
+
+func (x *SelectWorkRequest) GetOwnLetters() bool {
+	if x != nil {
+		return x.OwnLetters
+	}
+	return false
+}
+
+func (x *SelectWorkRequest) GetOrigin() *MessageOrigin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *SelectWorkRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+type MessageOrigin struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset        uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageOrigin) Reset() {
+	*x = MessageOrigin{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageOrigin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageOrigin) ProtoMessage() {}
+
+func (x *MessageOrigin) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageOrigin.ProtoReflect.Descriptor instead.
+func (*MessageOrigin) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *MessageOrigin) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *MessageOrigin) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+type SelectWorkResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In offset order, if the request has keys or only one state.
+	Messages []*ListedWork `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
+	// Without a `limit`: the message counts by `WorkState`, and by failure reason.
+	Counts  map[uint32]uint64 `protobuf:"bytes,2,rep,name=counts,proto3" json:"counts,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	Reasons map[string]uint64 `protobuf:"bytes,3,rep,name=reasons,proto3" json:"reasons,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Without a `limit`: the first offset that was counted, apart from dead letters.
+	OldestOffset  *uint64 `protobuf:"varint,4,opt,name=oldest_offset,json=oldestOffset,proto3,oneof" json:"oldest_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SelectWorkResponse) Reset() {
+	*x = SelectWorkResponse{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SelectWorkResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SelectWorkResponse) ProtoMessage() {}
+
+func (x *SelectWorkResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SelectWorkResponse.ProtoReflect.Descriptor instead.
+func (*SelectWorkResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *SelectWorkResponse) GetMessages() []*ListedWork {
+	if x != nil {
+		return x.Messages
+	}
+	return nil
+}
+
+func (x *SelectWorkResponse) GetCounts() map[uint32]uint64 {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+func (x *SelectWorkResponse) GetReasons() map[string]uint64 {
+	if x != nil {
+		return x.Reasons
+	}
+	return nil
+}
+
+func (x *SelectWorkResponse) GetOldestOffset() uint64 {
+	if x != nil && x.OldestOffset != nil {
+		return *x.OldestOffset
+	}
+	return 0
+}
+
+type ChangeSelectedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its `limit` bounds a purge. Set `end` too, so that a repeated request purges no more.
+	Selection *SelectWorkRequest `protobuf:"bytes,1,opt,name=selection,proto3" json:"selection,omitempty"`
+	Action    WorkAction         `protobuf:"varint,2,opt,name=action,proto3,enum=millpond.v1.WorkAction" json:"action,omitempty"`
+	// As in `ChangeWorkRequest`, for the selection's `end`.
+	LeaderEpoch   *uint32 `protobuf:"varint,3,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeSelectedRequest) Reset() {
+	*x = ChangeSelectedRequest{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeSelectedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeSelectedRequest) ProtoMessage() {}
+
+func (x *ChangeSelectedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeSelectedRequest.ProtoReflect.Descriptor instead.
+func (*ChangeSelectedRequest) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *ChangeSelectedRequest) GetSelection() *SelectWorkRequest {
+	if x != nil {
+		return x.Selection
+	}
+	return nil
+}
+
+func (x *ChangeSelectedRequest) GetAction() WorkAction {
+	if x != nil {
+		return x.Action
+	}
+	return WorkAction_WORK_ACTION_UNSPECIFIED
+}
+
+func (x *ChangeSelectedRequest) GetLeaderEpoch() uint32 {
+	if x != nil && x.LeaderEpoch != nil {
+		return *x.LeaderEpoch
+	}
+	return 0
+}
+
+// Sent once the change is durable.
+type ChangeSelectedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Changed       uint64                 `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeSelectedResponse) Reset() {
+	*x = ChangeSelectedResponse{}
+	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeSelectedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeSelectedResponse) ProtoMessage() {}
+
+func (x *ChangeSelectedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeSelectedResponse.ProtoReflect.Descriptor instead.
+func (*ChangeSelectedResponse) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ChangeSelectedResponse) GetChanged() uint64 {
+	if x != nil {
+		return x.Changed
+	}
+	return 0
+}
+
 // In `<topic>.dlq`, only the group's own dead letters are searched.
 type FindWorkRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2056,7 +2544,7 @@ type FindWorkRequest struct {
 
 func (x *FindWorkRequest) Reset() {
 	*x = FindWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[20]
+	mi := &file_millpond_v1_queues_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2556,7 @@ func (x *FindWorkRequest) String() string {
 func (*FindWorkRequest) ProtoMessage() {}
 
 func (x *FindWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[20]
+	mi := &file_millpond_v1_queues_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2569,7 @@ func (x *FindWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWorkRequest.ProtoReflect.Descriptor instead.
 func (*FindWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{20}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FindWorkRequest) GetGroup() string {
@@ -2133,7 +2621,7 @@ type FindWorkResponse struct {
 
 func (x *FindWorkResponse) Reset() {
 	*x = FindWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	mi := &file_millpond_v1_queues_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2145,7 +2633,7 @@ func (x *FindWorkResponse) String() string {
 func (*FindWorkResponse) ProtoMessage() {}
 
 func (x *FindWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[21]
+	mi := &file_millpond_v1_queues_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2158,7 +2646,7 @@ func (x *FindWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWorkResponse.ProtoReflect.Descriptor instead.
 func (*FindWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{21}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FindWorkResponse) GetState() WorkState {
@@ -2219,7 +2707,7 @@ type DescribeEachRequest struct {
 
 func (x *DescribeEachRequest) Reset() {
 	*x = DescribeEachRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	mi := &file_millpond_v1_queues_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2231,7 +2719,7 @@ func (x *DescribeEachRequest) String() string {
 func (*DescribeEachRequest) ProtoMessage() {}
 
 func (x *DescribeEachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[22]
+	mi := &file_millpond_v1_queues_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2244,7 +2732,7 @@ func (x *DescribeEachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeEachRequest.ProtoReflect.Descriptor instead.
 func (*DescribeEachRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{22}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DescribeEachRequest) GetRequests() []*DescribeWorkRequest {
@@ -2264,7 +2752,7 @@ type DescribeEachResponse struct {
 
 func (x *DescribeEachResponse) Reset() {
 	*x = DescribeEachResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	mi := &file_millpond_v1_queues_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2276,7 +2764,7 @@ func (x *DescribeEachResponse) String() string {
 func (*DescribeEachResponse) ProtoMessage() {}
 
 func (x *DescribeEachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[23]
+	mi := &file_millpond_v1_queues_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2289,7 +2777,7 @@ func (x *DescribeEachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeEachResponse.ProtoReflect.Descriptor instead.
 func (*DescribeEachResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DescribeEachResponse) GetResponses() []*DescribeWorkResponse {
@@ -2308,7 +2796,7 @@ type FindEachRequest struct {
 
 func (x *FindEachRequest) Reset() {
 	*x = FindEachRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	mi := &file_millpond_v1_queues_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2320,7 +2808,7 @@ func (x *FindEachRequest) String() string {
 func (*FindEachRequest) ProtoMessage() {}
 
 func (x *FindEachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[24]
+	mi := &file_millpond_v1_queues_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2333,7 +2821,7 @@ func (x *FindEachRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindEachRequest.ProtoReflect.Descriptor instead.
 func (*FindEachRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FindEachRequest) GetRequests() []*FindWorkRequest {
@@ -2353,7 +2841,7 @@ type FindEachResponse struct {
 
 func (x *FindEachResponse) Reset() {
 	*x = FindEachResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[25]
+	mi := &file_millpond_v1_queues_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2853,7 @@ func (x *FindEachResponse) String() string {
 func (*FindEachResponse) ProtoMessage() {}
 
 func (x *FindEachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[25]
+	mi := &file_millpond_v1_queues_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2866,7 @@ func (x *FindEachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindEachResponse.ProtoReflect.Descriptor instead.
 func (*FindEachResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{25}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FindEachResponse) GetResponses() []*FindWorkResponse {
@@ -2411,7 +2899,7 @@ type CancelWorkRequest struct {
 
 func (x *CancelWorkRequest) Reset() {
 	*x = CancelWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[26]
+	mi := &file_millpond_v1_queues_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2423,7 +2911,7 @@ func (x *CancelWorkRequest) String() string {
 func (*CancelWorkRequest) ProtoMessage() {}
 
 func (x *CancelWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[26]
+	mi := &file_millpond_v1_queues_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2436,7 +2924,7 @@ func (x *CancelWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelWorkRequest.ProtoReflect.Descriptor instead.
 func (*CancelWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{26}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CancelWorkRequest) GetGroup() string {
@@ -2513,7 +3001,7 @@ type CancelWorkResponse struct {
 
 func (x *CancelWorkResponse) Reset() {
 	*x = CancelWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[27]
+	mi := &file_millpond_v1_queues_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2525,7 +3013,7 @@ func (x *CancelWorkResponse) String() string {
 func (*CancelWorkResponse) ProtoMessage() {}
 
 func (x *CancelWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[27]
+	mi := &file_millpond_v1_queues_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2538,7 +3026,7 @@ func (x *CancelWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelWorkResponse.ProtoReflect.Descriptor instead.
 func (*CancelWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{27}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CancelWorkResponse) GetState() WorkState {
@@ -2586,16 +3074,18 @@ type ChangeWorkRequest struct {
 	// The leader epoch in which these messages were listed or read. Offsets whose records the log has since
 	// lost are skipped, because they may now belong to other messages.
 	LeaderEpoch *uint32 `protobuf:"varint,7,opt,name=leader_epoch,json=leaderEpoch,proto3,oneof" json:"leader_epoch,omitempty"`
-	// Up to 500 offsets of failed messages to retry now. Cannot be combined with `settle` or `reopen`. Rejected
-	// while an ordered queue has workers.
-	Retry         []uint64 `protobuf:"varint,8,rep,packed,name=retry,proto3" json:"retry,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Up to 500 offsets of failed messages to retry now. Cannot be combined with `settle` or `reopen`.
+	Retry []uint64 `protobuf:"varint,8,rep,packed,name=retry,proto3" json:"retry,omitempty"`
+	// The caller will discard the dead letters of `reopen`, so the call fails if it would skip one of those
+	// messages, unless that is unsettled.
+	ReplacesLetters bool `protobuf:"varint,9,opt,name=replaces_letters,json=replacesLetters,proto3" json:"replaces_letters,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ChangeWorkRequest) Reset() {
 	*x = ChangeWorkRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[28]
+	mi := &file_millpond_v1_queues_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +3097,7 @@ func (x *ChangeWorkRequest) String() string {
 func (*ChangeWorkRequest) ProtoMessage() {}
 
 func (x *ChangeWorkRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[28]
+	mi := &file_millpond_v1_queues_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +3110,7 @@ func (x *ChangeWorkRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeWorkRequest.ProtoReflect.Descriptor instead.
 func (*ChangeWorkRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{28}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ChangeWorkRequest) GetGroup() string {
@@ -2679,6 +3169,13 @@ func (x *ChangeWorkRequest) GetRetry() []uint64 {
 	return nil
 }
 
+func (x *ChangeWorkRequest) GetReplacesLetters() bool {
+	if x != nil {
+		return x.ReplacesLetters
+	}
+	return false
+}
+
 // Sent once the change is durable.
 type ChangeWorkResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -2692,7 +3189,7 @@ type ChangeWorkResponse struct {
 
 func (x *ChangeWorkResponse) Reset() {
 	*x = ChangeWorkResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[29]
+	mi := &file_millpond_v1_queues_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2704,7 +3201,7 @@ func (x *ChangeWorkResponse) String() string {
 func (*ChangeWorkResponse) ProtoMessage() {}
 
 func (x *ChangeWorkResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[29]
+	mi := &file_millpond_v1_queues_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2717,7 +3214,7 @@ func (x *ChangeWorkResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeWorkResponse.ProtoReflect.Descriptor instead.
 func (*ChangeWorkResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{29}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ChangeWorkResponse) GetSettled() uint64 {
@@ -2764,7 +3261,7 @@ type ReceiveRequest struct {
 
 func (x *ReceiveRequest) Reset() {
 	*x = ReceiveRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[30]
+	mi := &file_millpond_v1_queues_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2776,7 +3273,7 @@ func (x *ReceiveRequest) String() string {
 func (*ReceiveRequest) ProtoMessage() {}
 
 func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[30]
+	mi := &file_millpond_v1_queues_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2789,7 +3286,7 @@ func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveRequest.ProtoReflect.Descriptor instead.
 func (*ReceiveRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{30}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ReceiveRequest) GetGroup() string {
@@ -2863,7 +3360,7 @@ type ReceiveResponse struct {
 
 func (x *ReceiveResponse) Reset() {
 	*x = ReceiveResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[31]
+	mi := &file_millpond_v1_queues_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2875,7 +3372,7 @@ func (x *ReceiveResponse) String() string {
 func (*ReceiveResponse) ProtoMessage() {}
 
 func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[31]
+	mi := &file_millpond_v1_queues_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2888,7 +3385,7 @@ func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveResponse.ProtoReflect.Descriptor instead.
 func (*ReceiveResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{31}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReceiveResponse) GetLeased() []*LeasedMessages {
@@ -2927,7 +3424,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[32]
+	mi := &file_millpond_v1_queues_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2939,7 +3436,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[32]
+	mi := &file_millpond_v1_queues_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2952,7 +3449,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{32}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SettleRequest) GetGroup() string {
@@ -3000,7 +3497,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[33]
+	mi := &file_millpond_v1_queues_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3012,7 +3509,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[33]
+	mi := &file_millpond_v1_queues_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3025,7 +3522,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{33}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SettleResponse) GetSettled() []*Settled {
@@ -3049,7 +3546,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[34]
+	mi := &file_millpond_v1_queues_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3061,7 +3558,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[34]
+	mi := &file_millpond_v1_queues_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3074,7 +3571,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{34}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ExtendRequest) GetGroup() string {
@@ -3122,7 +3619,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[35]
+	mi := &file_millpond_v1_queues_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3134,7 +3631,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[35]
+	mi := &file_millpond_v1_queues_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3147,7 +3644,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{35}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ExtendResponse) GetLost() []*OffsetRange {
@@ -3172,7 +3669,7 @@ type AcknowledgeInTransactionRequest struct {
 
 func (x *AcknowledgeInTransactionRequest) Reset() {
 	*x = AcknowledgeInTransactionRequest{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[36]
+	mi := &file_millpond_v1_queues_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3184,7 +3681,7 @@ func (x *AcknowledgeInTransactionRequest) String() string {
 func (*AcknowledgeInTransactionRequest) ProtoMessage() {}
 
 func (x *AcknowledgeInTransactionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[36]
+	mi := &file_millpond_v1_queues_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3197,7 +3694,7 @@ func (x *AcknowledgeInTransactionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeInTransactionRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeInTransactionRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{36}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AcknowledgeInTransactionRequest) GetGroup() string {
@@ -3252,7 +3749,7 @@ type AcknowledgeInTransactionResponse struct {
 
 func (x *AcknowledgeInTransactionResponse) Reset() {
 	*x = AcknowledgeInTransactionResponse{}
-	mi := &file_millpond_v1_queues_proto_msgTypes[37]
+	mi := &file_millpond_v1_queues_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3264,7 +3761,7 @@ func (x *AcknowledgeInTransactionResponse) String() string {
 func (*AcknowledgeInTransactionResponse) ProtoMessage() {}
 
 func (x *AcknowledgeInTransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_queues_proto_msgTypes[37]
+	mi := &file_millpond_v1_queues_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3277,7 +3774,7 @@ func (x *AcknowledgeInTransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeInTransactionResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeInTransactionResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{37}
+	return file_millpond_v1_queues_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *AcknowledgeInTransactionResponse) GetLost() []*OffsetRange {
@@ -3406,7 +3903,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x15\n" +
 	"\x03end\x18\x04 \x01(\x04H\x00R\x03end\x88\x01\x01\x120\n" +
 	"\x06reopen\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06reopenB\x06\n" +
-	"\x04_end\"\xae\x05\n" +
+	"\x04_end\"\x82\x06\n" +
 	"\x14DescribeWorkResponse\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\x04R\x05ready\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x18\n" +
@@ -3426,7 +3923,10 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"reopenable\x18\x0f \x01(\x04H\x03R\n" +
 	"reopenable\x88\x01\x01\x129\n" +
-	"\bsettings\x18\x10 \x01(\v2\x1d.millpond.v1.DeliverySettingsR\bsettings\x1a:\n" +
+	"\bsettings\x18\x10 \x01(\v2\x1d.millpond.v1.DeliverySettingsR\bsettings\x12!\n" +
+	"\fblocked_keys\x18\x11 \x01(\x04R\vblockedKeys\x12\x18\n" +
+	"\aordered\x18\x12 \x01(\bR\aordered\x12\x15\n" +
+	"\x06ttl_ms\x18\x13 \x01(\x04R\x05ttlMs\x1a:\n" +
 	"\fReasonsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x10\n" +
@@ -3463,7 +3963,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reasonB\b\n" +
 	"\x06_after\"G\n" +
 	"\x10ListWorkResponse\x123\n" +
-	"\bmessages\x18\x01 \x03(\v2\x17.millpond.v1.ListedWorkR\bmessages\"\xc5\x01\n" +
+	"\bmessages\x18\x01 \x03(\v2\x17.millpond.v1.ListedWorkR\bmessages\"\xa0\x02\n" +
 	"\n" +
 	"ListedWork\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12\x1a\n" +
@@ -3471,8 +3971,51 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x15\n" +
 	"\x06due_ms\x18\x04 \x01(\x04R\x05dueMs\x12\x1b\n" +
 	"\tworker_id\x18\x05 \x01(\tR\bworkerId\x12&\n" +
-	"\fleader_epoch\x18\x06 \x01(\rH\x00R\vleaderEpoch\x88\x01\x01B\x0f\n" +
-	"\r_leader_epoch\"r\n" +
+	"\fleader_epoch\x18\x06 \x01(\rH\x00R\vleaderEpoch\x88\x01\x01\x12'\n" +
+	"\x0fawaits_operator\x18\a \x01(\bR\x0eawaitsOperator\x12\x18\n" +
+	"\alimited\x18\b \x01(\bR\alimited\x12\x16\n" +
+	"\x06paused\x18\t \x01(\bR\x06pausedB\x0f\n" +
+	"\r_leader_epoch\"\xa4\x03\n" +
+	"\x11SelectWorkRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
+	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
+	"\tpartition\x18\x03 \x01(\rR\tpartition\x12.\n" +
+	"\x06states\x18\x04 \x03(\x0e2\x16.millpond.v1.WorkStateR\x06states\x12\x12\n" +
+	"\x04keys\x18\x05 \x03(\fR\x04keys\x12\x16\n" +
+	"\x06reason\x18\x06 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05start\x18\a \x01(\x04R\x05start\x12\x15\n" +
+	"\x03end\x18\b \x01(\x04H\x00R\x03end\x88\x01\x01\x12#\n" +
+	"\ronly_blocking\x18\t \x01(\bR\fonlyBlocking\x12\x1f\n" +
+	"\vonly_failed\x18\n" +
+	" \x01(\bR\n" +
+	"onlyFailed\x12\x1f\n" +
+	"\vown_letters\x18\v \x01(\bR\n" +
+	"ownLetters\x122\n" +
+	"\x06origin\x18\f \x01(\v2\x1a.millpond.v1.MessageOriginR\x06origin\x12\x14\n" +
+	"\x05limit\x18\r \x01(\rR\x05limitB\x06\n" +
+	"\x04_end\"E\n" +
+	"\rMessageOrigin\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\"\x89\x03\n" +
+	"\x12SelectWorkResponse\x123\n" +
+	"\bmessages\x18\x01 \x03(\v2\x17.millpond.v1.ListedWorkR\bmessages\x12C\n" +
+	"\x06counts\x18\x02 \x03(\v2+.millpond.v1.SelectWorkResponse.CountsEntryR\x06counts\x12F\n" +
+	"\areasons\x18\x03 \x03(\v2,.millpond.v1.SelectWorkResponse.ReasonsEntryR\areasons\x12(\n" +
+	"\roldest_offset\x18\x04 \x01(\x04H\x00R\foldestOffset\x88\x01\x01\x1a9\n" +
+	"\vCountsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a:\n" +
+	"\fReasonsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x10\n" +
+	"\x0e_oldest_offset\"\xbf\x01\n" +
+	"\x15ChangeSelectedRequest\x12<\n" +
+	"\tselection\x18\x01 \x01(\v2\x1e.millpond.v1.SelectWorkRequestR\tselection\x12/\n" +
+	"\x06action\x18\x02 \x01(\x0e2\x17.millpond.v1.WorkActionR\x06action\x12&\n" +
+	"\fleader_epoch\x18\x03 \x01(\rH\x00R\vleaderEpoch\x88\x01\x01B\x0f\n" +
+	"\r_leader_epoch\"2\n" +
+	"\x16ChangeSelectedResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\x04R\achanged\"r\n" +
 	"\x0fFindWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3512,7 +4055,7 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\asettled\x18\x04 \x03(\v2,.millpond.v1.CancelWorkResponse.SettledEntryR\asettled\x1a:\n" +
 	"\fSettledEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xbe\x02\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"\xe9\x02\n" +
 	"\x11ChangeWorkRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1c\n" +
@@ -3521,7 +4064,8 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x06reopen\x18\x05 \x03(\v2\x18.millpond.v1.OffsetRangeR\x06reopen\x12'\n" +
 	"\x0fspares_redriven\x18\x06 \x01(\bR\x0esparesRedriven\x12&\n" +
 	"\fleader_epoch\x18\a \x01(\rH\x00R\vleaderEpoch\x88\x01\x01\x12\x14\n" +
-	"\x05retry\x18\b \x03(\x04R\x05retryB\x0f\n" +
+	"\x05retry\x18\b \x03(\x04R\x05retry\x12)\n" +
+	"\x10replaces_letters\x18\t \x01(\bR\x0freplacesLettersB\x0f\n" +
 	"\r_leader_epoch\"u\n" +
 	"\x12ChangeWorkResponse\x12\x18\n" +
 	"\asettled\x18\x01 \x01(\x04R\asettled\x12\x1a\n" +
@@ -3586,14 +4130,22 @@ const file_millpond_v1_queues_proto_rawDesc = "" +
 	"\x11WORK_STATE_LEASED\x10\x02\x12\x16\n" +
 	"\x12WORK_STATE_WAITING\x10\x03\x12\x13\n" +
 	"\x0fWORK_STATE_DEAD\x10\x04\x12\x16\n" +
-	"\x12WORK_STATE_SETTLED\x10\x052\xa3\a\n" +
+	"\x12WORK_STATE_SETTLED\x10\x05*m\n" +
+	"\n" +
+	"WorkAction\x12\x1b\n" +
+	"\x17WORK_ACTION_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11WORK_ACTION_PURGE\x10\x01\x12\x15\n" +
+	"\x11WORK_ACTION_RETRY\x10\x02\x12\x14\n" +
+	"\x10WORK_ACTION_SKIP\x10\x032\xc9\b\n" +
 	"\fQueueService\x12?\n" +
 	"\x04Work\x12\x18.millpond.v1.WorkRequest\x1a\x19.millpond.v1.WorkResponse(\x010\x01\x12O\n" +
 	"\bDescribe\x12 .millpond.v1.DescribeWorkRequest\x1a!.millpond.v1.DescribeWorkResponse\x12C\n" +
 	"\x04List\x12\x1c.millpond.v1.ListWorkRequest\x1a\x1d.millpond.v1.ListWorkResponse\x12C\n" +
 	"\x04Find\x12\x1c.millpond.v1.FindWorkRequest\x1a\x1d.millpond.v1.FindWorkResponse\x12I\n" +
 	"\x06Cancel\x12\x1e.millpond.v1.CancelWorkRequest\x1a\x1f.millpond.v1.CancelWorkResponse\x12I\n" +
-	"\x06Change\x12\x1e.millpond.v1.ChangeWorkRequest\x1a\x1f.millpond.v1.ChangeWorkResponse\x12D\n" +
+	"\x06Change\x12\x1e.millpond.v1.ChangeWorkRequest\x1a\x1f.millpond.v1.ChangeWorkResponse\x12I\n" +
+	"\x06Select\x12\x1e.millpond.v1.SelectWorkRequest\x1a\x1f.millpond.v1.SelectWorkResponse\x12Y\n" +
+	"\x0eChangeSelected\x12\".millpond.v1.ChangeSelectedRequest\x1a#.millpond.v1.ChangeSelectedResponse\x12D\n" +
 	"\aReceive\x12\x1b.millpond.v1.ReceiveRequest\x1a\x1c.millpond.v1.ReceiveResponse\x12A\n" +
 	"\x06Settle\x12\x1a.millpond.v1.SettleRequest\x1a\x1b.millpond.v1.SettleResponse\x12A\n" +
 	"\x06Extend\x12\x1a.millpond.v1.ExtendRequest\x1a\x1b.millpond.v1.ExtendResponse\x12w\n" +
@@ -3613,129 +4165,148 @@ func file_millpond_v1_queues_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_queues_proto_rawDescData
 }
 
-var file_millpond_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millpond_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_millpond_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_millpond_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_millpond_v1_queues_proto_goTypes = []any{
 	(Order)(0),                               // 0: millpond.v1.Order
 	(Verdict)(0),                             // 1: millpond.v1.Verdict
 	(WorkState)(0),                           // 2: millpond.v1.WorkState
-	(*WorkRequest)(nil),                      // 3: millpond.v1.WorkRequest
-	(*Worker)(nil),                           // 4: millpond.v1.Worker
-	(*RetryDelays)(nil),                      // 5: millpond.v1.RetryDelays
-	(*WorkStart)(nil),                        // 6: millpond.v1.WorkStart
-	(*HeldMessages)(nil),                     // 7: millpond.v1.HeldMessages
-	(*Settlement)(nil),                       // 8: millpond.v1.Settlement
-	(*Limit)(nil),                            // 9: millpond.v1.Limit
-	(*WorkResponse)(nil),                     // 10: millpond.v1.WorkResponse
-	(*CancelledMessage)(nil),                 // 11: millpond.v1.CancelledMessage
-	(*LeasedMessages)(nil),                   // 12: millpond.v1.LeasedMessages
-	(*Settled)(nil),                          // 13: millpond.v1.Settled
-	(*OffsetRange)(nil),                      // 14: millpond.v1.OffsetRange
-	(*WorkEnded)(nil),                        // 15: millpond.v1.WorkEnded
-	(*DescribeWorkRequest)(nil),              // 16: millpond.v1.DescribeWorkRequest
-	(*DescribeWorkResponse)(nil),             // 17: millpond.v1.DescribeWorkResponse
-	(*DeliverySettings)(nil),                 // 18: millpond.v1.DeliverySettings
-	(*ConnectedWorker)(nil),                  // 19: millpond.v1.ConnectedWorker
-	(*ListWorkRequest)(nil),                  // 20: millpond.v1.ListWorkRequest
-	(*ListWorkResponse)(nil),                 // 21: millpond.v1.ListWorkResponse
-	(*ListedWork)(nil),                       // 22: millpond.v1.ListedWork
-	(*FindWorkRequest)(nil),                  // 23: millpond.v1.FindWorkRequest
-	(*FindWorkResponse)(nil),                 // 24: millpond.v1.FindWorkResponse
-	(*DescribeEachRequest)(nil),              // 25: millpond.v1.DescribeEachRequest
-	(*DescribeEachResponse)(nil),             // 26: millpond.v1.DescribeEachResponse
-	(*FindEachRequest)(nil),                  // 27: millpond.v1.FindEachRequest
-	(*FindEachResponse)(nil),                 // 28: millpond.v1.FindEachResponse
-	(*CancelWorkRequest)(nil),                // 29: millpond.v1.CancelWorkRequest
-	(*CancelWorkResponse)(nil),               // 30: millpond.v1.CancelWorkResponse
-	(*ChangeWorkRequest)(nil),                // 31: millpond.v1.ChangeWorkRequest
-	(*ChangeWorkResponse)(nil),               // 32: millpond.v1.ChangeWorkResponse
-	(*ReceiveRequest)(nil),                   // 33: millpond.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),                  // 34: millpond.v1.ReceiveResponse
-	(*SettleRequest)(nil),                    // 35: millpond.v1.SettleRequest
-	(*SettleResponse)(nil),                   // 36: millpond.v1.SettleResponse
-	(*ExtendRequest)(nil),                    // 37: millpond.v1.ExtendRequest
-	(*ExtendResponse)(nil),                   // 38: millpond.v1.ExtendResponse
-	(*AcknowledgeInTransactionRequest)(nil),  // 39: millpond.v1.AcknowledgeInTransactionRequest
-	(*AcknowledgeInTransactionResponse)(nil), // 40: millpond.v1.AcknowledgeInTransactionResponse
-	nil,                                      // 41: millpond.v1.WorkResponse.MissedEntry
-	nil,                                      // 42: millpond.v1.DescribeWorkResponse.ReasonsEntry
-	nil,                                      // 43: millpond.v1.CancelWorkResponse.SettledEntry
-	(*ErrorDetail)(nil),                      // 44: millpond.v1.ErrorDetail
+	(WorkAction)(0),                          // 3: millpond.v1.WorkAction
+	(*WorkRequest)(nil),                      // 4: millpond.v1.WorkRequest
+	(*Worker)(nil),                           // 5: millpond.v1.Worker
+	(*RetryDelays)(nil),                      // 6: millpond.v1.RetryDelays
+	(*WorkStart)(nil),                        // 7: millpond.v1.WorkStart
+	(*HeldMessages)(nil),                     // 8: millpond.v1.HeldMessages
+	(*Settlement)(nil),                       // 9: millpond.v1.Settlement
+	(*Limit)(nil),                            // 10: millpond.v1.Limit
+	(*WorkResponse)(nil),                     // 11: millpond.v1.WorkResponse
+	(*CancelledMessage)(nil),                 // 12: millpond.v1.CancelledMessage
+	(*LeasedMessages)(nil),                   // 13: millpond.v1.LeasedMessages
+	(*Settled)(nil),                          // 14: millpond.v1.Settled
+	(*OffsetRange)(nil),                      // 15: millpond.v1.OffsetRange
+	(*WorkEnded)(nil),                        // 16: millpond.v1.WorkEnded
+	(*DescribeWorkRequest)(nil),              // 17: millpond.v1.DescribeWorkRequest
+	(*DescribeWorkResponse)(nil),             // 18: millpond.v1.DescribeWorkResponse
+	(*DeliverySettings)(nil),                 // 19: millpond.v1.DeliverySettings
+	(*ConnectedWorker)(nil),                  // 20: millpond.v1.ConnectedWorker
+	(*ListWorkRequest)(nil),                  // 21: millpond.v1.ListWorkRequest
+	(*ListWorkResponse)(nil),                 // 22: millpond.v1.ListWorkResponse
+	(*ListedWork)(nil),                       // 23: millpond.v1.ListedWork
+	(*SelectWorkRequest)(nil),                // 24: millpond.v1.SelectWorkRequest
+	(*MessageOrigin)(nil),                    // 25: millpond.v1.MessageOrigin
+	(*SelectWorkResponse)(nil),               // 26: millpond.v1.SelectWorkResponse
+	(*ChangeSelectedRequest)(nil),            // 27: millpond.v1.ChangeSelectedRequest
+	(*ChangeSelectedResponse)(nil),           // 28: millpond.v1.ChangeSelectedResponse
+	(*FindWorkRequest)(nil),                  // 29: millpond.v1.FindWorkRequest
+	(*FindWorkResponse)(nil),                 // 30: millpond.v1.FindWorkResponse
+	(*DescribeEachRequest)(nil),              // 31: millpond.v1.DescribeEachRequest
+	(*DescribeEachResponse)(nil),             // 32: millpond.v1.DescribeEachResponse
+	(*FindEachRequest)(nil),                  // 33: millpond.v1.FindEachRequest
+	(*FindEachResponse)(nil),                 // 34: millpond.v1.FindEachResponse
+	(*CancelWorkRequest)(nil),                // 35: millpond.v1.CancelWorkRequest
+	(*CancelWorkResponse)(nil),               // 36: millpond.v1.CancelWorkResponse
+	(*ChangeWorkRequest)(nil),                // 37: millpond.v1.ChangeWorkRequest
+	(*ChangeWorkResponse)(nil),               // 38: millpond.v1.ChangeWorkResponse
+	(*ReceiveRequest)(nil),                   // 39: millpond.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),                  // 40: millpond.v1.ReceiveResponse
+	(*SettleRequest)(nil),                    // 41: millpond.v1.SettleRequest
+	(*SettleResponse)(nil),                   // 42: millpond.v1.SettleResponse
+	(*ExtendRequest)(nil),                    // 43: millpond.v1.ExtendRequest
+	(*ExtendResponse)(nil),                   // 44: millpond.v1.ExtendResponse
+	(*AcknowledgeInTransactionRequest)(nil),  // 45: millpond.v1.AcknowledgeInTransactionRequest
+	(*AcknowledgeInTransactionResponse)(nil), // 46: millpond.v1.AcknowledgeInTransactionResponse
+	nil,                                      // 47: millpond.v1.WorkResponse.MissedEntry
+	nil,                                      // 48: millpond.v1.DescribeWorkResponse.ReasonsEntry
+	nil,                                      // 49: millpond.v1.SelectWorkResponse.CountsEntry
+	nil,                                      // 50: millpond.v1.SelectWorkResponse.ReasonsEntry
+	nil,                                      // 51: millpond.v1.CancelWorkResponse.SettledEntry
+	(*ErrorDetail)(nil),                      // 52: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_queues_proto_depIdxs = []int32{
-	4,  // 0: millpond.v1.WorkRequest.worker:type_name -> millpond.v1.Worker
-	6,  // 1: millpond.v1.WorkRequest.start:type_name -> millpond.v1.WorkStart
-	8,  // 2: millpond.v1.WorkRequest.settlements:type_name -> millpond.v1.Settlement
-	5,  // 3: millpond.v1.Worker.retries:type_name -> millpond.v1.RetryDelays
+	5,  // 0: millpond.v1.WorkRequest.worker:type_name -> millpond.v1.Worker
+	7,  // 1: millpond.v1.WorkRequest.start:type_name -> millpond.v1.WorkStart
+	9,  // 2: millpond.v1.WorkRequest.settlements:type_name -> millpond.v1.Settlement
+	6,  // 3: millpond.v1.Worker.retries:type_name -> millpond.v1.RetryDelays
 	0,  // 4: millpond.v1.Worker.order:type_name -> millpond.v1.Order
-	7,  // 5: millpond.v1.WorkStart.held:type_name -> millpond.v1.HeldMessages
+	8,  // 5: millpond.v1.WorkStart.held:type_name -> millpond.v1.HeldMessages
 	1,  // 6: millpond.v1.Settlement.verdict:type_name -> millpond.v1.Verdict
-	9,  // 7: millpond.v1.Settlement.limit:type_name -> millpond.v1.Limit
-	12, // 8: millpond.v1.WorkResponse.leased:type_name -> millpond.v1.LeasedMessages
-	13, // 9: millpond.v1.WorkResponse.settled:type_name -> millpond.v1.Settled
-	15, // 10: millpond.v1.WorkResponse.ended:type_name -> millpond.v1.WorkEnded
-	41, // 11: millpond.v1.WorkResponse.missed:type_name -> millpond.v1.WorkResponse.MissedEntry
-	11, // 12: millpond.v1.WorkResponse.cancelled:type_name -> millpond.v1.CancelledMessage
+	10, // 7: millpond.v1.Settlement.limit:type_name -> millpond.v1.Limit
+	13, // 8: millpond.v1.WorkResponse.leased:type_name -> millpond.v1.LeasedMessages
+	14, // 9: millpond.v1.WorkResponse.settled:type_name -> millpond.v1.Settled
+	16, // 10: millpond.v1.WorkResponse.ended:type_name -> millpond.v1.WorkEnded
+	47, // 11: millpond.v1.WorkResponse.missed:type_name -> millpond.v1.WorkResponse.MissedEntry
+	12, // 12: millpond.v1.WorkResponse.cancelled:type_name -> millpond.v1.CancelledMessage
 	0,  // 13: millpond.v1.LeasedMessages.order:type_name -> millpond.v1.Order
-	14, // 14: millpond.v1.Settled.lost:type_name -> millpond.v1.OffsetRange
-	14, // 15: millpond.v1.Settled.unknown:type_name -> millpond.v1.OffsetRange
-	14, // 16: millpond.v1.Settled.dead:type_name -> millpond.v1.OffsetRange
-	14, // 17: millpond.v1.Settled.recalled:type_name -> millpond.v1.OffsetRange
-	44, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
-	14, // 19: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	19, // 20: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
-	42, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
-	18, // 22: millpond.v1.DescribeWorkResponse.settings:type_name -> millpond.v1.DeliverySettings
+	15, // 14: millpond.v1.Settled.lost:type_name -> millpond.v1.OffsetRange
+	15, // 15: millpond.v1.Settled.unknown:type_name -> millpond.v1.OffsetRange
+	15, // 16: millpond.v1.Settled.dead:type_name -> millpond.v1.OffsetRange
+	15, // 17: millpond.v1.Settled.recalled:type_name -> millpond.v1.OffsetRange
+	52, // 18: millpond.v1.WorkEnded.error:type_name -> millpond.v1.ErrorDetail
+	15, // 19: millpond.v1.DescribeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	20, // 20: millpond.v1.DescribeWorkResponse.workers:type_name -> millpond.v1.ConnectedWorker
+	48, // 21: millpond.v1.DescribeWorkResponse.reasons:type_name -> millpond.v1.DescribeWorkResponse.ReasonsEntry
+	19, // 22: millpond.v1.DescribeWorkResponse.settings:type_name -> millpond.v1.DeliverySettings
 	0,  // 23: millpond.v1.ConnectedWorker.order:type_name -> millpond.v1.Order
-	5,  // 24: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
+	6,  // 24: millpond.v1.ConnectedWorker.retries:type_name -> millpond.v1.RetryDelays
 	2,  // 25: millpond.v1.ListWorkRequest.state:type_name -> millpond.v1.WorkState
-	22, // 26: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
-	2,  // 27: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
-	22, // 28: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
-	16, // 29: millpond.v1.DescribeEachRequest.requests:type_name -> millpond.v1.DescribeWorkRequest
-	17, // 30: millpond.v1.DescribeEachResponse.responses:type_name -> millpond.v1.DescribeWorkResponse
-	23, // 31: millpond.v1.FindEachRequest.requests:type_name -> millpond.v1.FindWorkRequest
-	24, // 32: millpond.v1.FindEachResponse.responses:type_name -> millpond.v1.FindWorkResponse
-	2,  // 33: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
-	43, // 34: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
-	14, // 35: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
-	14, // 36: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
-	12, // 37: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
-	8,  // 38: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
-	13, // 39: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
-	7,  // 40: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 41: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
-	7,  // 42: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
-	14, // 43: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
-	3,  // 44: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
-	16, // 45: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
-	20, // 46: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
-	23, // 47: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
-	29, // 48: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
-	31, // 49: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
-	33, // 50: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
-	35, // 51: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
-	37, // 52: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
-	39, // 53: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
-	25, // 54: millpond.v1.QueueService.DescribeEach:input_type -> millpond.v1.DescribeEachRequest
-	27, // 55: millpond.v1.QueueService.FindEach:input_type -> millpond.v1.FindEachRequest
-	10, // 56: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
-	17, // 57: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
-	21, // 58: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
-	24, // 59: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
-	30, // 60: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
-	32, // 61: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
-	34, // 62: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
-	36, // 63: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
-	38, // 64: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
-	40, // 65: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
-	26, // 66: millpond.v1.QueueService.DescribeEach:output_type -> millpond.v1.DescribeEachResponse
-	28, // 67: millpond.v1.QueueService.FindEach:output_type -> millpond.v1.FindEachResponse
-	56, // [56:68] is the sub-list for method output_type
-	44, // [44:56] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	23, // 26: millpond.v1.ListWorkResponse.messages:type_name -> millpond.v1.ListedWork
+	2,  // 27: millpond.v1.SelectWorkRequest.states:type_name -> millpond.v1.WorkState
+	25, // 28: millpond.v1.SelectWorkRequest.origin:type_name -> millpond.v1.MessageOrigin
+	23, // 29: millpond.v1.SelectWorkResponse.messages:type_name -> millpond.v1.ListedWork
+	49, // 30: millpond.v1.SelectWorkResponse.counts:type_name -> millpond.v1.SelectWorkResponse.CountsEntry
+	50, // 31: millpond.v1.SelectWorkResponse.reasons:type_name -> millpond.v1.SelectWorkResponse.ReasonsEntry
+	24, // 32: millpond.v1.ChangeSelectedRequest.selection:type_name -> millpond.v1.SelectWorkRequest
+	3,  // 33: millpond.v1.ChangeSelectedRequest.action:type_name -> millpond.v1.WorkAction
+	2,  // 34: millpond.v1.FindWorkResponse.state:type_name -> millpond.v1.WorkState
+	23, // 35: millpond.v1.FindWorkResponse.message:type_name -> millpond.v1.ListedWork
+	17, // 36: millpond.v1.DescribeEachRequest.requests:type_name -> millpond.v1.DescribeWorkRequest
+	18, // 37: millpond.v1.DescribeEachResponse.responses:type_name -> millpond.v1.DescribeWorkResponse
+	29, // 38: millpond.v1.FindEachRequest.requests:type_name -> millpond.v1.FindWorkRequest
+	30, // 39: millpond.v1.FindEachResponse.responses:type_name -> millpond.v1.FindWorkResponse
+	2,  // 40: millpond.v1.CancelWorkResponse.state:type_name -> millpond.v1.WorkState
+	51, // 41: millpond.v1.CancelWorkResponse.settled:type_name -> millpond.v1.CancelWorkResponse.SettledEntry
+	15, // 42: millpond.v1.ChangeWorkRequest.settle:type_name -> millpond.v1.OffsetRange
+	15, // 43: millpond.v1.ChangeWorkRequest.reopen:type_name -> millpond.v1.OffsetRange
+	13, // 44: millpond.v1.ReceiveResponse.leased:type_name -> millpond.v1.LeasedMessages
+	9,  // 45: millpond.v1.SettleRequest.settlements:type_name -> millpond.v1.Settlement
+	14, // 46: millpond.v1.SettleResponse.settled:type_name -> millpond.v1.Settled
+	8,  // 47: millpond.v1.ExtendRequest.held:type_name -> millpond.v1.HeldMessages
+	15, // 48: millpond.v1.ExtendResponse.lost:type_name -> millpond.v1.OffsetRange
+	8,  // 49: millpond.v1.AcknowledgeInTransactionRequest.held:type_name -> millpond.v1.HeldMessages
+	15, // 50: millpond.v1.AcknowledgeInTransactionResponse.lost:type_name -> millpond.v1.OffsetRange
+	4,  // 51: millpond.v1.QueueService.Work:input_type -> millpond.v1.WorkRequest
+	17, // 52: millpond.v1.QueueService.Describe:input_type -> millpond.v1.DescribeWorkRequest
+	21, // 53: millpond.v1.QueueService.List:input_type -> millpond.v1.ListWorkRequest
+	29, // 54: millpond.v1.QueueService.Find:input_type -> millpond.v1.FindWorkRequest
+	35, // 55: millpond.v1.QueueService.Cancel:input_type -> millpond.v1.CancelWorkRequest
+	37, // 56: millpond.v1.QueueService.Change:input_type -> millpond.v1.ChangeWorkRequest
+	24, // 57: millpond.v1.QueueService.Select:input_type -> millpond.v1.SelectWorkRequest
+	27, // 58: millpond.v1.QueueService.ChangeSelected:input_type -> millpond.v1.ChangeSelectedRequest
+	39, // 59: millpond.v1.QueueService.Receive:input_type -> millpond.v1.ReceiveRequest
+	41, // 60: millpond.v1.QueueService.Settle:input_type -> millpond.v1.SettleRequest
+	43, // 61: millpond.v1.QueueService.Extend:input_type -> millpond.v1.ExtendRequest
+	45, // 62: millpond.v1.QueueService.AcknowledgeInTransaction:input_type -> millpond.v1.AcknowledgeInTransactionRequest
+	31, // 63: millpond.v1.QueueService.DescribeEach:input_type -> millpond.v1.DescribeEachRequest
+	33, // 64: millpond.v1.QueueService.FindEach:input_type -> millpond.v1.FindEachRequest
+	11, // 65: millpond.v1.QueueService.Work:output_type -> millpond.v1.WorkResponse
+	18, // 66: millpond.v1.QueueService.Describe:output_type -> millpond.v1.DescribeWorkResponse
+	22, // 67: millpond.v1.QueueService.List:output_type -> millpond.v1.ListWorkResponse
+	30, // 68: millpond.v1.QueueService.Find:output_type -> millpond.v1.FindWorkResponse
+	36, // 69: millpond.v1.QueueService.Cancel:output_type -> millpond.v1.CancelWorkResponse
+	38, // 70: millpond.v1.QueueService.Change:output_type -> millpond.v1.ChangeWorkResponse
+	26, // 71: millpond.v1.QueueService.Select:output_type -> millpond.v1.SelectWorkResponse
+	28, // 72: millpond.v1.QueueService.ChangeSelected:output_type -> millpond.v1.ChangeSelectedResponse
+	40, // 73: millpond.v1.QueueService.Receive:output_type -> millpond.v1.ReceiveResponse
+	42, // 74: millpond.v1.QueueService.Settle:output_type -> millpond.v1.SettleResponse
+	44, // 75: millpond.v1.QueueService.Extend:output_type -> millpond.v1.ExtendResponse
+	46, // 76: millpond.v1.QueueService.AcknowledgeInTransaction:output_type -> millpond.v1.AcknowledgeInTransactionResponse
+	32, // 77: millpond.v1.QueueService.DescribeEach:output_type -> millpond.v1.DescribeEachResponse
+	34, // 78: millpond.v1.QueueService.FindEach:output_type -> millpond.v1.FindEachResponse
+	65, // [65:79] is the sub-list for method output_type
+	51, // [51:65] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_queues_proto_init() }
@@ -3754,16 +4325,19 @@ func file_millpond_v1_queues_proto_init() {
 	file_millpond_v1_queues_proto_msgTypes[16].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[17].OneofWrappers = []any{}
 	file_millpond_v1_queues_proto_msgTypes[19].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[26].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[28].OneofWrappers = []any{}
-	file_millpond_v1_queues_proto_msgTypes[29].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[20].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[22].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[23].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[31].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[33].OneofWrappers = []any{}
+	file_millpond_v1_queues_proto_msgTypes[34].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_queues_proto_rawDesc), len(file_millpond_v1_queues_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   41,
+			NumEnums:      4,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,8 @@ const (
 	QueueService_Find_FullMethodName                     = "/millpond.v1.QueueService/Find"
 	QueueService_Cancel_FullMethodName                   = "/millpond.v1.QueueService/Cancel"
 	QueueService_Change_FullMethodName                   = "/millpond.v1.QueueService/Change"
+	QueueService_Select_FullMethodName                   = "/millpond.v1.QueueService/Select"
+	QueueService_ChangeSelected_FullMethodName           = "/millpond.v1.QueueService/ChangeSelected"
 	QueueService_Receive_FullMethodName                  = "/millpond.v1.QueueService/Receive"
 	QueueService_Settle_FullMethodName                   = "/millpond.v1.QueueService/Settle"
 	QueueService_Extend_FullMethodName                   = "/millpond.v1.QueueService/Extend"
@@ -55,6 +57,10 @@ type QueueServiceClient interface {
 	Cancel(ctx context.Context, in *CancelWorkRequest, opts ...grpc.CallOption) (*CancelWorkResponse, error)
 	// Settles messages that should not be processed, reopens settled ones, or ends retry delays.
 	Change(ctx context.Context, in *ChangeWorkRequest, opts ...grpc.CallOption) (*ChangeWorkResponse, error)
+	// Lists or counts the messages that match a selection.
+	Select(ctx context.Context, in *SelectWorkRequest, opts ...grpc.CallOption) (*SelectWorkResponse, error)
+	// Changes the messages that match a selection. Safe to retry.
+	ChangeSelected(ctx context.Context, in *ChangeSelectedRequest, opts ...grpc.CallOption) (*ChangeSelectedResponse, error)
 	// Receives messages without a stream. Any client that has their tickets can settle them, even after a
 	// leader change.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
@@ -139,6 +145,26 @@ func (c *queueServiceClient) Change(ctx context.Context, in *ChangeWorkRequest, 
 	return out, nil
 }
 
+func (c *queueServiceClient) Select(ctx context.Context, in *SelectWorkRequest, opts ...grpc.CallOption) (*SelectWorkResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SelectWorkResponse)
+	err := c.cc.Invoke(ctx, QueueService_Select_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *queueServiceClient) ChangeSelected(ctx context.Context, in *ChangeSelectedRequest, opts ...grpc.CallOption) (*ChangeSelectedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ChangeSelectedResponse)
+	err := c.cc.Invoke(ctx, QueueService_ChangeSelected_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *queueServiceClient) Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReceiveResponse)
@@ -216,6 +242,10 @@ type QueueServiceServer interface {
 	Cancel(context.Context, *CancelWorkRequest) (*CancelWorkResponse, error)
 	// Settles messages that should not be processed, reopens settled ones, or ends retry delays.
 	Change(context.Context, *ChangeWorkRequest) (*ChangeWorkResponse, error)
+	// Lists or counts the messages that match a selection.
+	Select(context.Context, *SelectWorkRequest) (*SelectWorkResponse, error)
+	// Changes the messages that match a selection. Safe to retry.
+	ChangeSelected(context.Context, *ChangeSelectedRequest) (*ChangeSelectedResponse, error)
 	// Receives messages without a stream. Any client that has their tickets can settle them, even after a
 	// leader change.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
@@ -254,6 +284,12 @@ func (UnimplementedQueueServiceServer) Cancel(context.Context, *CancelWorkReques
 }
 func (UnimplementedQueueServiceServer) Change(context.Context, *ChangeWorkRequest) (*ChangeWorkResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
+}
+func (UnimplementedQueueServiceServer) Select(context.Context, *SelectWorkRequest) (*SelectWorkResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Select not implemented")
+}
+func (UnimplementedQueueServiceServer) ChangeSelected(context.Context, *ChangeSelectedRequest) (*ChangeSelectedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ChangeSelected not implemented")
 }
 func (UnimplementedQueueServiceServer) Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Receive not implemented")
@@ -387,6 +423,42 @@ func _QueueService_Change_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(QueueServiceServer).Change(ctx, req.(*ChangeWorkRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _QueueService_Select_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SelectWorkRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).Select(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_Select_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).Select(ctx, req.(*SelectWorkRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _QueueService_ChangeSelected_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ChangeSelectedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).ChangeSelected(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_ChangeSelected_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).ChangeSelected(ctx, req.(*ChangeSelectedRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -525,6 +597,14 @@ var QueueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Change",
 			Handler:    _QueueService_Change_Handler,
+		},
+		{
+			MethodName: "Select",
+			Handler:    _QueueService_Select_Handler,
+		},
+		{
+			MethodName: "ChangeSelected",
+			Handler:    _QueueService_ChangeSelected_Handler,
 		},
 		{
 			MethodName: "Receive",

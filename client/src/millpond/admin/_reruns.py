@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from itertools import repeat
+from typing import Final
 
 from millpond._core.admin.queue_settings import QueueSettings
 from millpond._core.backoff import Deadline
@@ -14,16 +15,22 @@ from millpond._core.queue_topics import tiers
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.selections import Selection, change_selected, list_selected
 from millpond.admin.queue_contents import QueueContents
 from millpond.consumer import Consumer
 from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import Forbidden, InvalidRequest
+from millpond.wire.errors import Forbidden, InvalidConfig, InvalidRequest
 from millpond.wire.filters import parse_filter
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
-from millpond.wire.ranges import OffsetSet
+from millpond.wire.ranges import OffsetSet, ranges_of
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
+
+_STILL_WAITING: Final[Mapping[str | None, str]] = {
+    "resume": "a key is paused. To resume it: millpond queue resume TOPIC --key KEY",
+    "limit": "a key waits for a slot of its handler's limit, and continues when a running message ends",
+}
 
 
 class QueueReruns(QueueContents):
@@ -43,8 +50,10 @@ class QueueReruns(QueueContents):
     ) -> int:
         """Retry a queue's failed messages immediately, skipping the rest of their retry delay.
 
-        This covers all priorities. The attempt counts as one of a message's retries. Delayed messages that
-        have never failed keep waiting.
+        This covers all priorities. The attempt counts as one of a message's retries.
+
+        In an ordered queue, and with `keys` or `id`, it also ends the delay of a message that was released.
+        In an ordered queue it ends the wait for a token too.
 
         Args:
             topic: The name of the queue's topic.
@@ -63,19 +72,34 @@ class QueueReruns(QueueContents):
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
+            InvalidRequest: Nothing was retried, since a key is paused or waits for a slot.
             OperationTimeout: The call did not finish in time. Repeat it for the remaining messages.
         """
         wanted = self._make_filter(
             group, since, reason, id, keys=keys, limit=None, timeout=in_seconds(timeout), changes=not dry_run
         )
         await catch_up(self._connection, wanted.deadline)  # a priority's topic may be new
-        failed = await self._find_messages(topic, ("waiting",), wanted._replace(only_awaiting_retry=True))
+        connection, deadline = self._connection, wanted.deadline
+        selected = await self._selections(topic, ("ready", "waiting"), wanted._replace(only_blocking=True))
+        if keys is None and id is None:
+            found = await calls.describe(connection, group, dict.fromkeys(selected, 0), deadline)
+            selected = {key: it._replace(only_failed=not found[key].ordered) for key, it in selected.items()}
         if dry_run:
-            return len(failed)
-        offsets: dict[TopicPartition, list[int]] = {}
-        for found in failed:
-            offsets.setdefault(found.key, []).append(found.listed.offset)
-        return await calls.retry_now(self._connection, group, offsets, wanted.deadline)
+            return await self._count(selected, wanted)
+        retried = await change_selected(connection, group, selected, "retry", deadline)
+        if keys is not None and not retried:
+            for page in (await list_selected(connection, group, selected, deadline)).values():
+                for why in (_STILL_WAITING[it.waits_for] for it in page if it.waits_for in _STILL_WAITING):
+                    raise InvalidRequest(reason=f"nothing was retried, since {why}")
+        return retried
+
+    async def _skip_failed(self, topic: str, group: str, keys: Iterable[bytes], timeout: float) -> None:
+        """Let the messages of these keys die that have failed for good and have kept their place (rule Q26)."""
+        wanted = self._make_filter(
+            group, None, None, None, keys=keys, limit=None, timeout=timeout, changes=True
+        )
+        selected = await self._selections(topic, ("waiting",), wanted._replace(only_blocking=True))
+        await change_selected(self._connection, group, selected, "skip", wanted.deadline)
 
     async def replay(
         self,
@@ -83,6 +107,8 @@ class QueueReruns(QueueContents):
         group: str,
         *,
         since: int | datetime,
+        until: int | datetime | None = None,
+        keys: Iterable[bytes] | None = None,
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
@@ -102,6 +128,9 @@ class QueueReruns(QueueContents):
             group: The name of the queue's worker group.
             since: Start from the first message sent at or after this time: a timezone-aware `datetime`, or
                 milliseconds since the Unix epoch.
+            until: Stop before the first message sent at or after this time.
+            keys: Only messages with one of these keys. In an ordered queue they run in their order, before
+                their keys' unfinished messages.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait, not counting the time spent reading the messages. `None` uses the
                 client's timeout.
@@ -112,6 +141,7 @@ class QueueReruns(QueueContents):
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
+            InvalidConfig: `until` is before `since`.
             InvalidRequest: The queue is a task queue, which cannot be replayed.
             OperationTimeout: A timeout or failover interrupted the replay. The error names the partitions
                 whose outcome is unknown. Repeating the call can run messages twice.
@@ -122,7 +152,12 @@ class QueueReruns(QueueContents):
                 " retry the failed ones"
             )
         since_ms = milliseconds(since, "since")
-        wanted = self._make_filter(group, since_ms, None, None, limit=None, timeout=in_seconds(timeout))
+        until_ms = None if until is None else milliseconds(until, "until")
+        if until_ms is not None and until_ms < since_ms:
+            raise InvalidConfig(key="until", reason="is before `since`")
+        wanted = self._make_filter(
+            group, since_ms, None, None, keys=keys, limit=None, timeout=in_seconds(timeout)
+        )
         connection, deadline = self._connection, wanted.deadline
         await catch_up(connection, deadline)  # a priority's topic may be new
         queue = await self._require_queue(topic, group, deadline)
@@ -130,24 +165,38 @@ class QueueReruns(QueueContents):
             unexpired_ms = round(1000 * (time.time() - queue.settings.ttl))
             wanted = wanted._replace(since_ms=max(since_ms, unexpired_ms))
         known = connection.view.topics
-        keys = self._partitions_of(tiers(topic, known))
-        starts = await self._start_offsets(keys, wanted)
-        questions = [OffsetQuestion(known[key.topic], key.partition, next_offset=starts[key]) for key in keys]
+        partitions = self._partitions_of(tiers(topic, known))
+        starts = await self._start_offsets(partitions, wanted)
+        questions = [
+            OffsetQuestion(known[key.topic], key.partition, next_offset=starts[key]) for key in partitions
+        ]
         logs = await list_offsets(connection, questions, deadline)
-        ends = {key: logs[key].high_watermark for key in keys}
+        ends = {key: logs[key].high_watermark for key in partitions}
+        if until_ms is not None:
+            stops = await self._start_offsets(partitions, wanted._replace(since_ms=until_ms))
+            ends = {key: max(starts[key], min(ends[key], stops[key])) for key in partitions}
+        if wanted.keys is not None:
+            spans = {key: Selection(["settled"], starts[key], ends[key], wanted.keys) for key in partitions}
+            found = await list_selected(connection, group, spans if wanted.keys else {}, deadline)
+            of_keys = {key: ranges_of(it.offset for it in page) for key, page in found.items()}
+            if not dry_run:
+                return await calls.replay(connection, group, of_keys, deadline)
+            exact = await calls.count_reopenable(connection, group, of_keys, deadline)
+            return sum(map(len, found.values())) if exact is None else exact
         count = sum(log.waiting_records or 0 for log in logs.values())
-        skipped = {key: OffsetSet() for key in keys}
+        count -= sum(logs[key].high_watermark - ends[key] for key in partitions)
+        skipped = {key: OffsetSet() for key in partitions}
         if not topic.endswith(DEAD_LETTERS):
             if queue.settings.filter:
-                await calls.wait_for_filter(connection, group, keys, deadline)
-            for key in keys:
+                await calls.wait_for_filter(connection, group, partitions, deadline)
+            for key in partitions:
                 try:
                     skipped[key] = await self._unrunnable(key, starts[key], ends[key], queue.settings)
                 except Forbidden:  # a preview needs no permission to read, and is then an upper bound
                     if queue.settings.filter or not dry_run:
                         raise
             deadline = connection.deadline(timeout)
-        ranges = {key: list(skipped[key].missing(starts[key], ends[key])) for key in keys}
+        ranges = {key: list(skipped[key].missing(starts[key], ends[key])) for key in partitions}
         # This also waits out a failover, which the replay itself cannot do safely.
         unfinished = await self._count_unfinished(group, ends, deadline)
         if not dry_run:

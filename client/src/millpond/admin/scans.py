@@ -27,8 +27,9 @@ from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.selections import PAGE, Selection, list_selected
 from millpond.admin.queue_contents import QueueContents
-from millpond.admin.queue_contents._search import PAGE, STATES, QueueMessage, State, Stored
+from millpond.admin.queue_contents._search import STATES, QueueMessage, State, Stored, queue_message
 from millpond.consumer import Consumer
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
@@ -92,6 +93,7 @@ class ScanAdmin(QueueContents):
         state: State | None = None,
         since: int | datetime | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
+        keys: Iterable[bytes] | None = None,
         oldest_first: bool = False,
         after: Cursor | None = None,
         each: int = 100,
@@ -111,6 +113,7 @@ class ScanAdmin(QueueContents):
             id: Scan only where the message with this ID can be. That includes the dead-letter topics, so the
                 result may contain other dead letters too. The ID of a dead letter's own record, such as
                 `emails.dlq-0-3`, narrows the scan to that record.
+            keys: Only messages with one of these keys.
             oldest_first: Return dead letters oldest first too, so that a redrive by pages keeps their order.
             after: The cursor from the previous page's `Scan.rest`. `None` starts a new scan.
             each: Maximum messages per partition in one page.
@@ -123,7 +126,7 @@ class ScanAdmin(QueueContents):
         """
         if state is not None and state not in STATES:
             raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
-        wanted = self._make_filter(group, since, None, id, limit=None, timeout=in_seconds(timeout))
+        wanted = self._make_filter(group, since, None, id, keys=keys, limit=None, timeout=in_seconds(timeout))
         if after is None:
             # The first dead letter may have just created its topic.
             await catch_up(self._connection, wanted.deadline)
@@ -136,17 +139,23 @@ class ScanAdmin(QueueContents):
             if its == "dead" and cursor is None:
                 await calls.wait_for_letters(self._connection, group, others, wanted.deadline)
             letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
-            keys = letters if its == "dead" else [*others, *letters]  # redriven letters have any state
+            scanned = letters if its == "dead" else [*others, *letters]  # redriven letters have any state
             backward = its == "dead" and not oldest_first
             if cursor is None:
-                starts = await self._start_offsets(keys, wanted)
+                starts = await self._start_offsets(scanned, wanted)
                 spans = _narrowed(await self._spans_from(starts, wanted.deadline), letters, id)
-            elif not (spans := spans_of(cursor)).keys() <= set(keys):
+            elif not (spans := spans_of(cursor)).keys() <= set(scanned):
                 raise foreign_cursor()
 
             async def read(key: TopicPartition, span: Span, count: int) -> tuple[list[QueueMessage], Span]:
                 reading = _Reading(
-                    group_in(key.topic, group), key, its, key in letters, len(spans), wanted.deadline
+                    group_in(key.topic, group),
+                    key,
+                    its,
+                    key in letters,
+                    len(spans),
+                    wanted.deadline,
+                    wanted.keys,
                 )
                 return await self._read_queue(reading, span, count, backward=backward)
 
@@ -162,6 +171,7 @@ class ScanAdmin(QueueContents):
         action: Literal["redrive", "purge"],
         *,
         spare_redriven: bool = False,
+        reorder_keys: bool = False,
         timeout: Duration | None = None,
     ) -> int:
         """Redrive or purge messages that a scan has found.
@@ -174,6 +184,7 @@ class ScanAdmin(QueueContents):
             records: The `record` of each message, as the scan returned it.
             action: `"redrive"` to redeliver the messages, or `"purge"` to discard them.
             spare_redriven: When purging, skip dead letters that have been redriven since the scan.
+            reorder_keys: When redriving, as in `redrive`.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Returns:
@@ -182,13 +193,11 @@ class ScanAdmin(QueueContents):
         if action not in ("redrive", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is neither 'redrive' nor 'purge'")
         deadline = self._connection.deadline(timeout)
+        seen = map(calls.Seen.of, records)
+        if action == "redrive":
+            return await self._redrive(group, seen, deadline, reorders_keys=reorder_keys)
         return await calls.change_seen(
-            self._connection,
-            group,
-            map(calls.Seen.of, records),
-            deadline,
-            reopen=action == "redrive",
-            spares_redriven=spare_redriven,
+            self._connection, group, seen, deadline, reopen=False, spares_redriven=spare_redriven
         )
 
     async def _spans_from(
@@ -222,6 +231,11 @@ class ScanAdmin(QueueContents):
         return [], (end, end)
 
     async def _list(self, reading: _Reading, start: int, limit: int) -> list[calls.Listed]:
+        if reading.keys is not None:
+            selection = Selection([reading.state], start, keys=reading.keys, limit=limit)
+            asked = {reading.key: selection} if reading.keys else {}
+            found = await list_selected(self._connection, reading.group, asked, reading.deadline)
+            return found.get(reading.key, [])
         return await calls.list_page(
             self._connection,
             reading.group,
@@ -246,27 +260,12 @@ class ScanAdmin(QueueContents):
         messages = []
         prefix = self._connection.view.full_name("")
         for record in records:
-            _, attempts, reason, due, worker, _ = listed[record.offset]
-            if not reading.has_letters:
-                name = f"{key.topic}-{key.partition}-{record.offset}"
-            elif (letter := dead_letter(record, prefix)) is None or letter.group != reading.group:
-                continue  # all groups share the dead-letter topic
-            else:
-                name = letter.id
-                if state == "dead":
-                    attempts = letter.attempts
-                    reason = letter.reason
-            messages.append(
-                QueueMessage(
-                    id=name,
-                    state=state,
-                    attempts=attempts,
-                    reason=reason,
-                    due=due or None,
-                    worker=worker,
-                    record=record,
+            letter = dead_letter(record, prefix) if reading.has_letters else None
+            # All groups share the dead-letter topic.
+            if not reading.has_letters or (letter is not None and letter.group == reading.group):
+                messages.append(
+                    queue_message(state, listed[record.offset], reading.has_letters, record, prefix)
                 )
-            )
         return messages, end if reached == stop and len(listed) < count else reached
 
     async def _read_span(
@@ -321,6 +320,7 @@ class _Reading(NamedTuple):
     partitions: int
     """How many partitions share the step."""
     deadline: Deadline
+    keys: frozenset[bytes] | None
 
 
 def _narrowed(

@@ -637,7 +637,6 @@ class Queue:
         keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as on a cluster
-        key: bytes | None = None,
         dry_run: bool = False,
     ) -> int:
         """Redeliver a group's dead letters to its workers.
@@ -653,23 +652,21 @@ class Queue:
             keys: Select only messages with one of these keys.
             limit: The maximum number of messages to select. None means no limit.
             id: Select only the message with this ID, such as `"queue-0-17"`.
-            key: Redrive only the message that `Queue.find_message` returns for this key, if it is a dead
-                letter. Cannot be combined with another filter.
             dry_run: Count the messages without redriving them.
 
         Returns:
             The number of messages redriven, or that would be with `dry_run`.
 
         Raises:
-            UnknownGroup: The group has never had a worker. Not raised with `key`.
-            InvalidConfig: A filter is invalid, or `key` is combined with another filter.
+            UnknownGroup: The group has never had a worker.
+            InvalidConfig: A filter is invalid.
         """
         wanted = Filter.of(since, reason, limit, id, keys=keys)
-        if key is None:
-            return self._run(self._with_messages, self._messages.redrive_all, group, wanted, dry_run)
-        if wanted != Filter():
-            raise InvalidConfig(key="key", reason="cannot be combined with since, reason, keys, limit or id")
-        return self._run(self._with_messages, self._messages.redrive, group, checked_key(key), dry_run)
+        return self._run(self._with_messages, self._messages.redrive_all, group, wanted, dry_run)
+
+    def _redrive_newest(self, group: str, key: bytes) -> None:
+        """Redrive the message that `find_message` returns, without reading the other dead letters."""
+        self._run(self._with_messages, self._messages.redrive_newest, group, key)
 
     def purge(
         self,

@@ -180,20 +180,18 @@ class SingleMessages:
             retry = partial(administration.retry_now, offsets=offsets, now_ms=_now_ms())
             _, offsets = self._work.change(group, self._place_of(found), retry)
 
-    def redrive(self, group: str, key: bytes, dry_run: bool) -> int:
-        """Redrive the message with this key if it is dead, and return how many that were."""
+    def redrive_newest(self, group: str, key: bytes) -> None:
+        """Redrive the newest message with this key if it is dead."""
         deadline = time.monotonic() + ASK_SECONDS
         while (found := self.find(group, key)) is not None and found.state == "dead":
-            if dry_run:
-                return 1
             if (place := self._place_of(found)) == LETTERS:
-                return self._reopen(group, OffsetSet([(found.record.offset, found.record.offset + 1)]))
+                self._reopen(group, OffsetSet([(found.record.offset, found.record.offset + 1)]))
+                return
             if time.monotonic() >= deadline:
                 raise OperationTimeout(what=f"producing the dead letter of {found.id}", timeout=ASK_SECONDS)
             # This empty change starts the group if necessary, and a running group produces its dead letters.
             self._work.change(group, place, lambda _table: None)
             time.sleep(POLL_SECONDS)
-        return 0
 
     def redrive_all(self, group: str, wanted: Filter, dry_run: bool) -> int:
         """Redrive the dead letters that match, and return how many that were."""

@@ -31,6 +31,13 @@ class WorkState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     WORK_STATE_WAITING: _ClassVar[WorkState]
     WORK_STATE_DEAD: _ClassVar[WorkState]
     WORK_STATE_SETTLED: _ClassVar[WorkState]
+
+class WorkAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    WORK_ACTION_UNSPECIFIED: _ClassVar[WorkAction]
+    WORK_ACTION_PURGE: _ClassVar[WorkAction]
+    WORK_ACTION_RETRY: _ClassVar[WorkAction]
+    WORK_ACTION_SKIP: _ClassVar[WorkAction]
 ORDER_NONE: Order
 ORDER_KEY: Order
 ORDER_STRICT: Order
@@ -46,6 +53,10 @@ WORK_STATE_LEASED: WorkState
 WORK_STATE_WAITING: WorkState
 WORK_STATE_DEAD: WorkState
 WORK_STATE_SETTLED: WorkState
+WORK_ACTION_UNSPECIFIED: WorkAction
+WORK_ACTION_PURGE: WorkAction
+WORK_ACTION_RETRY: WorkAction
+WORK_ACTION_SKIP: WorkAction
 
 class WorkRequest(_message.Message):
     __slots__ = ("worker", "start", "credit", "settlements", "ping", "done", "revoke", "awaited", "credit_bytes")
@@ -279,7 +290,7 @@ class DescribeWorkRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class DescribeWorkResponse(_message.Message):
-    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged", "reopenable", "settings")
+    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun", "dead_here", "trimmed", "unjudged", "reopenable", "settings", "blocked_keys", "ordered", "ttl_ms")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -303,6 +314,9 @@ class DescribeWorkResponse(_message.Message):
     UNJUDGED_FIELD_NUMBER: _ClassVar[int]
     REOPENABLE_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     ready: int
     leased: int
     waiting: int
@@ -319,7 +333,10 @@ class DescribeWorkResponse(_message.Message):
     unjudged: int
     reopenable: int
     settings: DeliverySettings
-    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ..., reopenable: _Optional[int] = ..., settings: _Optional[_Union[DeliverySettings, _Mapping]] = ...) -> None: ...
+    blocked_keys: int
+    ordered: bool
+    ttl_ms: int
+    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ..., dead_here: _Optional[int] = ..., trimmed: bool = ..., unjudged: _Optional[int] = ..., reopenable: _Optional[int] = ..., settings: _Optional[_Union[DeliverySettings, _Mapping]] = ..., blocked_keys: _Optional[int] = ..., ordered: bool = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class DeliverySettings(_message.Message):
     __slots__ = ("paused", "rate", "fair")
@@ -380,20 +397,106 @@ class ListWorkResponse(_message.Message):
     def __init__(self, messages: _Optional[_Iterable[_Union[ListedWork, _Mapping]]] = ...) -> None: ...
 
 class ListedWork(_message.Message):
-    __slots__ = ("offset", "failures", "reason", "due_ms", "worker_id", "leader_epoch")
+    __slots__ = ("offset", "failures", "reason", "due_ms", "worker_id", "leader_epoch", "awaits_operator", "limited", "paused")
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     DUE_MS_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_OPERATOR_FIELD_NUMBER: _ClassVar[int]
+    LIMITED_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
     offset: int
     failures: int
     reason: str
     due_ms: int
     worker_id: str
     leader_epoch: int
-    def __init__(self, offset: _Optional[int] = ..., failures: _Optional[int] = ..., reason: _Optional[str] = ..., due_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    awaits_operator: bool
+    limited: bool
+    paused: bool
+    def __init__(self, offset: _Optional[int] = ..., failures: _Optional[int] = ..., reason: _Optional[str] = ..., due_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., awaits_operator: bool = ..., limited: bool = ..., paused: bool = ...) -> None: ...
+
+class SelectWorkRequest(_message.Message):
+    __slots__ = ("group", "topic_id", "partition", "states", "keys", "reason", "start", "end", "only_blocking", "only_failed", "own_letters", "origin", "limit")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    STATES_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    ONLY_BLOCKING_FIELD_NUMBER: _ClassVar[int]
+    ONLY_FAILED_FIELD_NUMBER: _ClassVar[int]
+    OWN_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    topic_id: bytes
+    partition: int
+    states: _containers.RepeatedScalarFieldContainer[WorkState]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    reason: str
+    start: int
+    end: int
+    only_blocking: bool
+    only_failed: bool
+    own_letters: bool
+    origin: MessageOrigin
+    limit: int
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., states: _Optional[_Iterable[_Union[WorkState, str]]] = ..., keys: _Optional[_Iterable[bytes]] = ..., reason: _Optional[str] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., only_blocking: bool = ..., only_failed: bool = ..., own_letters: bool = ..., origin: _Optional[_Union[MessageOrigin, _Mapping]] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class MessageOrigin(_message.Message):
+    __slots__ = ("partition", "offset")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    offset: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class SelectWorkResponse(_message.Message):
+    __slots__ = ("messages", "counts", "reasons", "oldest_offset")
+    class CountsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class ReasonsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    REASONS_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    messages: _containers.RepeatedCompositeFieldContainer[ListedWork]
+    counts: _containers.ScalarMap[int, int]
+    reasons: _containers.ScalarMap[str, int]
+    oldest_offset: int
+    def __init__(self, messages: _Optional[_Iterable[_Union[ListedWork, _Mapping]]] = ..., counts: _Optional[_Mapping[int, int]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., oldest_offset: _Optional[int] = ...) -> None: ...
+
+class ChangeSelectedRequest(_message.Message):
+    __slots__ = ("selection", "action", "leader_epoch")
+    SELECTION_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    selection: SelectWorkRequest
+    action: WorkAction
+    leader_epoch: int
+    def __init__(self, selection: _Optional[_Union[SelectWorkRequest, _Mapping]] = ..., action: _Optional[_Union[WorkAction, str]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+
+class ChangeSelectedResponse(_message.Message):
+    __slots__ = ("changed",)
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    changed: int
+    def __init__(self, changed: _Optional[int] = ...) -> None: ...
 
 class FindWorkRequest(_message.Message):
     __slots__ = ("group", "topic_id", "partition", "key")
@@ -489,7 +592,7 @@ class CancelWorkResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[WorkState, str]] = ..., cancelled: bool = ..., never_ran: bool = ..., settled: _Optional[_Mapping[int, bool]] = ...) -> None: ...
 
 class ChangeWorkRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch", "retry")
+    __slots__ = ("group", "topic_id", "partition", "settle", "reopen", "spares_redriven", "leader_epoch", "retry", "replaces_letters")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -498,6 +601,7 @@ class ChangeWorkRequest(_message.Message):
     SPARES_REDRIVEN_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     RETRY_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_LETTERS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
@@ -506,7 +610,8 @@ class ChangeWorkRequest(_message.Message):
     spares_redriven: bool
     leader_epoch: int
     retry: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ..., retry: _Optional[_Iterable[int]] = ...) -> None: ...
+    replaces_letters: bool
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settle: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., reopen: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., spares_redriven: bool = ..., leader_epoch: _Optional[int] = ..., retry: _Optional[_Iterable[int]] = ..., replaces_letters: bool = ...) -> None: ...
 
 class ChangeWorkResponse(_message.Message):
     __slots__ = ("settled", "reopened", "retried")

@@ -6,6 +6,8 @@ from typing import Final
 RATE_MIN: Final = 1e-7
 """About three messages a year."""
 RATE_MAX: Final = 1_000_000
+SLOTS_MAX: Final = 1_000_000
+"""The highest limit by key. A message that needs only a token asks for this one."""
 
 
 def slot_name(key: int, rate: float) -> int:

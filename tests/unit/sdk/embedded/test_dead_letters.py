@@ -116,7 +116,7 @@ def test_letters_go_after_thirty_days_while_the_queue_is_open_or_when_it_opens(d
         assert letters(queue) == [b"old", b"new"]
         days[0] = 31
         block_until(lambda: letters(queue) == [b"new"])
-        assert (queue.describe("g").dead, queue.redrive("g", key=b"old")) == (1, 0)
+        assert (queue.describe("g").dead, queue.redrive("g", keys=[b"old"])) == (1, 0)
     with opened(directory) as queue:
         assert (queue.describe("g").dead, queue.describe("g").ready) == (1, 0)
     days[0] = 60
@@ -270,7 +270,11 @@ def test_a_letter_that_stays_keeps_no_others_on_the_disk(directory, days, monkey
     for path in (directory, copy):
         with opened(path) as queue:
             assert [each.record.key for each in queue.peek("g", state="dead")] == kept
-            assert (queue.describe("g").dead, queue.redrive("g", key=b"3"), queue.redrive("g")) == (2, 0, 2)
+            assert (queue.describe("g").dead, queue.redrive("g", keys=[b"3"]), queue.redrive("g")) == (
+                2,
+                0,
+                2,
+            )
             with queue.worker("g") as worker:
                 assert sorted(each.key for each in taken(worker, 2)) == kept
 
@@ -368,7 +372,7 @@ def test_many_short_looks_share_one_rewrite_which_spares_a_letter_redriven_since
         days[0] += 31
         for _ in range(3):
             queue._store.work.letters.trim_if_due(queue._store.work._progress_of_letters())
-        assert (len(letters(queue)), queue.redrive("g", key=b"a")) == (4, 1)
+        assert (len(letters(queue)), queue.redrive("g", keys=[b"a"])) == (4, 1)
         block_until(lambda: letters(queue) == [b"stays", b"a"])
 
 

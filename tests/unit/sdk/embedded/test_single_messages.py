@@ -43,7 +43,7 @@ def test_a_message_is_found_in_each_state_and_a_redrive_outlasts_the_process(tmp
                 message.id
             ]
             assert queue.peek("others", state="dead") == []
-        assert [queue.redrive("mailer", key=b"job") for _ in range(2)] == [1, 0]
+        assert [queue.redrive("mailer", keys=[b"job"]) for _ in range(2)] == [1, 0]
     with embedded.open(path) as queue:
         assert (queue.describe("mailer").ready, queue.describe("mailer").dead) == (1, 0)
         with queue.worker("mailer") as worker:

@@ -19,15 +19,20 @@ from functools import cache
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
+from millpond.wire.key_rates import SLOTS_MAX
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
-from millpond_broker.core.queues.deferred.keys import KIND, SLOT
+from millpond_broker.core.queues.deferred.keys import KIND, ORDER, SLOT
 from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHARACTERS_MAX, REASONS_MAX
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
+from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import (
+    NEVER_LEASED,
     Progress,
     Redelivery,
+    awaits_operator,
 )
+from millpond_broker.core.queues.waiting import among
 
 LISTED_MAX: Final = 10_000
 """The maximum number of records listed in one answer."""
@@ -85,6 +90,10 @@ class Description(NamedTuple):
     """Whether the log starts after offset 0, so that some of its records have been deleted."""
     unjudged: int = 0
     """How many of the `ready` and `waiting` records the queue's filter may still reject (rule Q21)."""
+    blocked_keys: int = 0
+    """In an order: how many keys wait for their first record's delay, limit or operator."""
+    is_ordered: bool = False
+    ttl_ms: int = 0
 
 
 class Listed(NamedTuple):
@@ -150,7 +159,7 @@ def describe(
     first_open = next(firsts, OFFSET_MAX)
     oldest = min(first_open, progress.deferred.first)
     ready = sum(part.end - part.start - count_hidden(*part) for part in free) + deferred - blocked
-    if _is_all_blocked(table, now_ms):
+    if is_all_blocked(table, now_ms):
         blocked += ready
         ready = 0
     if table.has_letters:
@@ -170,14 +179,40 @@ def describe(
             ConnectedWorker(name, sum(held.left.count for held in worker.held.values()), worker.terms)
             for name, worker in table.workers.items()
         ],
-        reasons=_count_reasons(progress),
+        reasons=_count_reasons(progress) if end != 0 else {},
         finished=progress.finished.count,
         is_full=table.is_full,
         has_begun=not table.is_new,
         dead_here=dead_here,
         is_trimmed=table.log_start > 0,
         unjudged=_count_unjudged(table, free, count_hidden),
+        blocked_keys=_count_blocked_keys(table, now_ms, counted.end),
+        is_ordered=_is_ordered(table),
+        ttl_ms=table.ttl_ms,
     )
+
+
+def _count_blocked_keys(table: LeaseTable, now_ms: int, end: int) -> int:
+    """Only a key's first record waits for anything but its turn, so this counts such records."""
+    if not (end and _is_ordered(table)):
+        return 0
+    opened = sum(at < end for at in open_blockers(table, now_ms))
+    return table.progress.deferred.count_not_due(now_ms, end) + opened
+
+
+def _is_ordered(table: LeaseTable) -> bool:
+    """Whether the queue has an order, or its workers asked for one before they left."""
+    if table.is_in_order or table.workers:
+        return table.is_in_order
+    deferred = table.progress.deferred
+    return table.records.was_in_order or (deferred.count > 0 and deferred.count_keys(ORDER) > 0)
+
+
+def open_blockers(table: LeaseTable, now_ms: int) -> set[int]:
+    """Return the open records that wait for a time, or in an order for a limit."""
+    parked = (at for at in table.progress.redeliveries if at in table.parked) if table.is_in_order else ()
+    waiting = _offsets_awaiting_retry(table, now_ms)
+    return {*parked, *(at for at in waiting if table.progress.is_open(at))}
 
 
 def _count_unjudged(table: LeaseTable, free: Iterable[Range], count_hidden: Callable[[int, int], int]) -> int:
@@ -205,7 +240,7 @@ def list_records(
     """
     states = [state]
     can_be_deferred = state in (State.READY, State.WAITING)
-    if can_be_deferred and _is_all_blocked(table, now_ms):
+    if can_be_deferred and is_all_blocked(table, now_ms):
         # Nothing can be leased, so the records that would be ready count as waiting.
         states = [] if state is State.READY else [State.READY, State.WAITING]
     listings = [_list_in_state(table, source, now_ms, start, has_failed=bool(reason)) for source in states]
@@ -228,7 +263,7 @@ def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
 def lists_backlog(table: LeaseTable, state: State, now_ms: int) -> bool:
     """Whether the records in this state may include some that were never leased."""
     if state is State.WAITING:
-        return _is_all_blocked(table, now_ms)
+        return is_all_blocked(table, now_ms)
     return state is State.READY
 
 
@@ -248,7 +283,7 @@ def _list_deferred(table: LeaseTable, state: State, now_ms: int, records: Range)
 
 def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
     """Return the state of one record, including changes that are not stored yet."""
-    ended = _ended_state(table, offset)
+    ended = ended_state(table, offset)
     if ended is not None:
         return Located(ended, Listed(offset))
     deferred = table.progress.deferred.rows(offset, offset + 1)
@@ -278,7 +313,7 @@ def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
     return Located(State.READY, listed)
 
 
-def _ended_state(table: LeaseTable, offset: int) -> State | None:
+def ended_state(table: LeaseTable, offset: int) -> State | None:
     """Return SETTLED, or DEAD for a dead letter that can be redriven; None if the record is open."""
     changes = table.changes
     steps = list(table.changes.unstored_steps())
@@ -328,30 +363,56 @@ def count_reopenable(
     return sum(end - start - count_hidden(start, end) for start, end in settled)
 
 
-def retry_now(table: LeaseTable, offsets: Iterable[int], now_ms: int) -> tuple[int, list[int]]:
-    """End the retry delays of failed records, and skip all other records (rule Q24).
+def retry_now(
+    table: LeaseTable, offsets: Iterable[int], now_ms: int, *, only_failed: bool = True
+) -> tuple[int, list[int]]:
+    """End the delays of records, and skip all other records (rule Q24). Without `only_failed`, that includes
+    the delays of released records, and in an order the waits for tokens.
 
-    Return how many delays have ended, and the offsets to pass again once the pending steps are stored.
+    Return how many waits have ended, and the offsets to pass again once the pending steps are stored.
     """
     retried = 0
     unstored = []
     for offset in offsets:
         entry = table.changes.latest_redelivery(offset)
-        if entry is None or not _awaits_retry(entry, now_ms):
+        if entry is None or entry.is_out or entry.is_cancelled or (only_failed and not entry.failures):
+            continue
+        is_delayed = entry.limit is None and entry.due_ms > now_ms
+        # No slot is granted early, since others rely on their limit.
+        needs_only_token = entry.is_parked and entry.limit is not None and entry.limit.slots == SLOTS_MAX
+        awaits_token = needs_only_token and table.is_in_order and not only_failed
+        if not (is_delayed or awaits_token):
             continue
         if table.changes.is_unstored(offset) or table.records.is_waking(offset):
             unstored.append(offset)
-        else:
+        elif is_delayed:
             table.records.make_due(offset, entry)
+            retried += 1
+        elif offset in table.parked:
+            table.records.grant_token(offset, entry)
             retried += 1
     return retried, unstored
 
 
-def _awaits_retry(entry: Redelivery, now_ms: int) -> bool:
-    """Whether a record has failed, and waits only for its due time."""
-    if entry.is_out or entry.is_cancelled or entry.limit is not None:
-        return False
-    return entry.failures > 0 and entry.due_ms > now_ms
+def skip_failed(table: LeaseTable, offsets: Iterable[int]) -> tuple[int, list[int]]:
+    """Let the records die that have failed for good and have kept their place (rule Q26). Return as
+    `retry_now`.
+    """
+    skipped = 0
+    unstored = []
+    for offset in offsets:
+        entry = table.changes.latest_redelivery(offset)
+        if entry is None or entry.is_cancelled or not awaits_operator(entry.due_ms):
+            continue
+        if table.changes.is_unstored(offset) or table.records.is_waking(offset):
+            unstored.append(offset)
+        else:
+            table.records.take_out(offset)
+            table.outcomes.make_dead(
+                Death(Range(offset, offset + 1), entry.failures, entry.reason), entry.deaths
+            )
+            skipped += 1
+    return skipped, unstored
 
 
 def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Range]:
@@ -394,12 +455,33 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     records.discard(0, progress.head)
     for offset in table.letters.offsets():  # their letters may be produced already, so they are left alone
         records.discard(offset, offset + 1)
+    cancelled = _cancel_held(table, records) if table.is_in_order else 0
     unsettled = OffsetSet(part for asked in records for part in progress.cover_unsettled(*asked))
     count_rejected = table.hidden_counter(_no_hidden_offsets)
     count = sum(progress.count_unsettled(*part) - count_rejected(*part) for part in unsettled)
     for part in unsettled:
         changes.settle(part)
     table.drop(unsettled)
+    return count + cancelled
+
+
+def _cancel_held(table: LeaseTable, records: OffsetSet) -> int:
+    """Cancel the records that somebody may hold, and take them out of `records`. They keep their keys until
+    their holders let go, or a later message would run beside them (rule Q7). Return how many were not
+    cancelled before.
+    """
+    changes = table.changes
+    held = {*holders_by_offset(table)}
+    if table.awaits_earlier_workers:
+        held.update(at for part in table.doubtful for at in range(*part))
+    started = [table.possibly_started_offsets(worker) for worker in table.workers.values()]
+    count = 0
+    for offset in sorted(among(held, records)):
+        records.discard(offset, offset + 1)
+        if offset not in changes.cancelled:
+            count += 1
+            entry = changes.latest_redelivery(offset) or NEVER_LEASED
+            changes.mark_cancelled(offset, entry, may_finish=any(offset in it for it in started))
     return count
 
 
@@ -460,7 +542,7 @@ def _settle_up_to(table: LeaseTable, end: int) -> None:
 # --- what is where ------------------------------------------------------------------------------------
 
 
-def _is_all_blocked(table: LeaseTable, now_ms: int) -> bool:
+def is_all_blocked(table: LeaseTable, now_ms: int) -> bool:
     """Whether the order is strict, and the first record awaits a retry."""
     first = table.changes.latest_redelivery(table.progress.head)
     is_strict = table.is_strictly_ordered
@@ -479,10 +561,10 @@ def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], l
     behind a record that does.
     """
     waiting = {*_offsets_awaiting_retry(table, now_ms), *table.blocked_successors(now_ms)}
-    return _holders_by_offset(table), sorted(waiting)
+    return holders_by_offset(table), sorted(waiting)
 
 
-def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
+def holders_by_offset(table: LeaseTable) -> dict[int, str]:
     """Return the worker that holds each record, by offset. The name is empty for a receipt.
 
     After a change of leader, a record counts as held only once its worker has reclaimed it, because most

@@ -15,12 +15,14 @@ table calls the methods of the last section.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import groupby
 from typing import Final
 
 from millpond.wire.filters import parse_filter
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
+from millpond_broker.core.queues.deferred.keys import SLOT, TIME, TURN
 from millpond_broker.core.queues.filter_verdicts import FilterVerdicts
 from millpond_broker.core.queues.pending_changes import Step
 from millpond_broker.core.queues.placement.basic import Placement, Places
@@ -101,6 +103,7 @@ class AvailableRecords:
             self.next_offset
         )  # an administrator may have settled the records that follow
 
+        self._suspensions = 0
         self._retries_in_turn = 0
         """How many retries were leased since new records last got a turn."""
         self._new_in_turn = 0
@@ -145,9 +148,25 @@ class AvailableRecords:
         has_new = self.next_offset < self.high_watermark and not self.is_closed
         return has_new and self.open_count >= OPEN_MAX
 
+    @property
+    def may_lease(self) -> bool:
+        """Whether any record may be leased. A strict order cannot go past a paused key (rule Q25)."""
+        if self._settings.is_paused or self._chooser.is_pending or self._suspensions:
+            return False
+        return not self._settings.paused_keys or self._placement.has_lines
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Lease nothing meanwhile, so that a change in several steps takes effect at one instant."""
+        self._suspensions += 1
+        try:
+            yield
+        finally:
+            self._suspensions -= 1
+
     def available(self, now: float) -> int:
         """Roughly how many records can be leased now."""
-        if self._settings.is_paused or self._chooser.is_pending:
+        if not self.may_lease:
             return 0
         count = 0
         if self._waiting.next_at <= now:
@@ -172,7 +191,7 @@ class AvailableRecords:
         """Whether records may become `available` through the leader's own work: a step that it stores, or
         keys and verdicts that it reads. New records count only before offset `end` (rule Q22).
         """
-        if self._chooser.is_pending:
+        if self._chooser.is_pending or self._suspensions:
             return True
         if self.doubtful or self._waking:
             return True
@@ -199,6 +218,11 @@ class AvailableRecords:
         return self._placement.is_fair
 
     @property
+    def was_in_order(self) -> bool:
+        """Whether the latest workers have got their records in order."""
+        return self._placement.is_in_order
+
+    @property
     def awaits_outcomes(self) -> bool:
         """Whether records may be waiting until the outcomes of earlier ones are stored (rule Q7)."""
         return self._placement.is_in_order and bool(self._placement.admitted or self._progress.deferred.count)
@@ -217,6 +241,16 @@ class AvailableRecords:
     def count_ordered_keys(self) -> int | None:
         """Count the keys of an ordered queue; see `Placement.count_ordered_keys`."""
         return self._placement.count_ordered_keys(unplaced=max(0, self.high_watermark - self.next_offset))
+
+    @property
+    def known_end(self) -> int:
+        """The offset before which `offsets_of` has all unsettled records of a key."""
+        foreign = self._progress.deferred.first_rows_of_kinds((TIME, TURN, SLOT), 1)
+        return min(self.next_offset, self._placement.first_of_unknown_key(), *(row.offset for row in foreign))
+
+    def offsets_of(self, key: int) -> list[int]:
+        """Return the open and the deferred records that an order has placed under an `order_key`."""
+        return [*self._placement.line_of(key), *self._progress.deferred.offsets_of(key)]
 
     # --- what is next -----------------------------------------------------------------------------------
 
@@ -387,6 +421,20 @@ class AvailableRecords:
             changes.move(Move(*record))
             changes.move(Move(*record, ticket=entry.ticket, due_ms=AT_ONCE_MS))  # no lease becomes void
 
+    def grant_token(self, offset: int, entry: Redelivery) -> None:
+        """Give a parked record its token early (rule Q24)."""
+        self._parked.discard(OffsetSet([(offset, offset + 1)]))
+        self._changes.set_redelivery(Range(offset, offset + 1), entry._replace(has_slot=True))
+
+    def take_out(self, offset: int) -> None:
+        """Remove a record from wherever it waits, and make it open. The caller has to make it dead."""
+        record = Range(offset, offset + 1)
+        self._waiting.discard(OffsetSet([record]))
+        self.doubtful.discard(*record)
+        self._placement.drop(OffsetSet([record]))
+        if offset in self._progress.deferred:
+            self._changes.move(Move(*record, ticket=self._changes.new_ticket()))
+
     # --- keys, for an order or turns (rules Q18 and Q19) ------------------------------------------------
 
     @property
@@ -497,8 +545,8 @@ class AvailableRecords:
 
     # --- for the lease table ----------------------------------------------------------------------------
 
-    def follow(self, settings: QueueSettings) -> None:
-        """Apply new settings of the queue."""
+    def follow(self, settings: QueueSettings) -> Sequence[int]:
+        """Apply new settings of the queue. Return as `Placement.pause`."""
         self._settings = settings
         text = settings.filter
         if not text or not self._has_letters:  # dead letters were accepted when they were first delivered
@@ -508,6 +556,7 @@ class AvailableRecords:
             for offset in self._progress.redeliveries:  # a record with a history was accepted
                 unjudged.discard(offset, offset + 1)
             self.filter_verdicts = FilterVerdicts(text, parse_filter(text), self.next_offset, unjudged)
+        return self._placement.pause(settings.paused_keys)
 
     def note_consumer(self, *, begin: int | None, redriven_only: bool) -> None:
         """Note that a worker or a receive call has come; see `LeaseTable.connect` (rule Q11)."""
@@ -645,6 +694,7 @@ class AvailableRecords:
         self._waiting.discard(OffsetSet([(0, OFFSET_MAX)]))
         self._placement = placement
         self.key_source = placement.source
+        placement.pause(self._settings.paused_keys)
         placement.place(sorted(offsets), now, now_ms)
         return True
 

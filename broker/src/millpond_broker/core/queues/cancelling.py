@@ -73,5 +73,8 @@ def to_be_stopped(table: LeaseTable) -> Iterator[tuple[str, int, int]]:
         for ticket, held in worker.held.items():
             for part in (part for left in held.left for part in changes.cancelled_in(left)):
                 for offset in range(*part):
-                    if redeliveries.get(offset, NEVER_LEASED).is_cancelled:
+                    if (
+                        redeliveries.get(offset, NEVER_LEASED).is_cancelled
+                        and offset not in changes.may_finish
+                    ):
                         yield name, ticket, offset

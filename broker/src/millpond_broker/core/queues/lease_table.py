@@ -424,7 +424,8 @@ class LeaseTable:
         """Apply new settings of the queue."""
         self.settings = settings
         self.outcomes.settings = settings
-        self.records.follow(settings)
+        if of_paused_keys := self.records.follow(settings):
+            self._interrupt_holders_behind(OffsetSet(ranges_of(of_paused_keys)))
         self._check_workers_at = 0.0  # leases may be shorter now
         self._update_delivery_order()
 
@@ -526,7 +527,7 @@ class LeaseTable:
         state = self.workers.get(worker)
         if state is None or state.away_since is not None:
             return 0
-        if self.settings.is_paused or self._chooser.is_pending:
+        if not self.records.may_lease:
             return 0
         if worker in self._holders.unlisted or worker in self._interrupted:
             return 0

@@ -15,7 +15,7 @@ from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, AttemptHistory, Settled, Settlement, Verdict
 from millpond_broker.core.queues.pending_changes import Cause, Death, PendingChanges
-from millpond_broker.core.queues.progress import Limit, Redelivery, stored_due_ms
+from millpond_broker.core.queues.progress import UNTIL_RESUMED_MS, Limit, Redelivery, stored_due_ms
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.started import SUSPECT_DEATHS
 
@@ -194,12 +194,17 @@ class Outcomes:
             is_final = False
             deaths = SUSPECT_DEATHS
             delay_s = 0.0
+        if is_final and self._has_letters and self.settings.on_dead == "pause":  # rule Q26
+            ticket = self._changes.new_ticket()
+            entry = Redelivery(ticket, UNTIL_RESUMED_MS, failures, deaths, reason, first_ms=first_ms)
+            self._changes.set_redelivery(records, entry)
+            return False
         if is_final and self._may_dead_letter:
             if self._has_dead_letter_right(tried):
                 for part in self._changes.cancelled_in(records):  # they get no dead letter
                     self._changes.settle(part)
                 for part in self._changes.cancelled.missing(*records):
-                    self._make_dead(Death(part, failures, reason, cause), deaths)
+                    self.make_dead(Death(part, failures, reason, cause), deaths)
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
         # A record that cannot fail for good goes on with the last wait of the list.
@@ -265,7 +270,7 @@ class Outcomes:
             return RETRIES_SECONDS
         return [delay_ms / 1000 for delay_ms in self.settings.retries_ms]
 
-    def _make_dead(self, death: Death, deaths: int) -> None:
+    def make_dead(self, death: Death, deaths: int) -> None:
         """Store a final failure. `deaths`: how many of the attempts ended with the death of a worker."""
         changes = self._changes
         records, failures, reason, _ = death

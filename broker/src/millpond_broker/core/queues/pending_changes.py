@@ -168,6 +168,8 @@ class PendingChanges:
             (offset, offset + 1) for offset, entry in progress.redeliveries.items() if entry.is_cancelled
         )
         """Records that were cancelled while somebody may have held them, until their settlement is stored."""
+        self.may_finish: Final = OffsetSet()
+        """Those of them whose holders are not told to stop, since a purge interrupts no handler."""
         self.never_ran: Final[dict[int, None]] = {}
         """The latest records that were settled by a cancellation before any handler had begun them."""
         self._ticket = load * TICKETS_OF_LOAD
@@ -231,8 +233,9 @@ class PendingChanges:
         """Store exactly this `Redelivery` for a record, which stays with its holder."""
         self.pending.redeliveries[offset] = entry
 
-    def mark_cancelled(self, offset: int, entry: Redelivery) -> None:
+    def mark_cancelled(self, offset: int, entry: Redelivery, *, may_finish: bool = False) -> None:
         """Store that a record, which somebody may hold, is cancelled. `entry`: its latest `Redelivery`."""
+        (self.may_finish.add if may_finish else self.may_finish.discard)(offset, offset + 1)
         if offset not in self.cancelled:
             self.cancelled.add(offset, offset + 1)
             self.replace_redelivery(offset, entry._replace(is_cancelled=True))
@@ -377,6 +380,7 @@ class PendingChanges:
         if self.cancelled.count:
             for part in step.settled:
                 self.cancelled.discard(*part)
+                self.may_finish.discard(*part)
         self.answers.extend(step.answers)
         return step
 

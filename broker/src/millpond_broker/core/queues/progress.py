@@ -30,6 +30,13 @@ AT_ONCE_MS: Final = 1
 
 It lies long ago, so the record is due also at a leader whose clock is behind (rule Q22).
 """
+UNTIL_RESUMED_MS: Final = 1 << 60
+"""The due time of a record that has failed for good, and keeps its place (rule Q26)."""
+
+
+def awaits_operator(due_ms: int) -> bool:
+    """Whether a due time is UNTIL_RESUMED_MS, which a clock that was set back has moved a little."""
+    return due_ms > UNTIL_RESUMED_MS // 2
 
 
 def stored_due_ms(due_ms: int, now_ms: int) -> int:

@@ -18,7 +18,7 @@ from millpond._serde.models import is_model
 from millpond._serde.typed_json import Json
 from millpond.wire.durations import Duration, in_seconds, is_number
 from millpond.wire.errors import DeserializationError, InvalidRequest, MillpondError
-from millpond.wire.key_rates import RATE_MAX, RATE_MIN, slot_name
+from millpond.wire.key_rates import RATE_MAX, RATE_MIN, SLOTS_MAX, slot_name
 from millpond.wire.records.record import Record
 from millpond.wire.timestamps import seconds
 
@@ -46,7 +46,6 @@ class Verdict(StrEnum):
 _ACK: Final = Verdict.ACK
 
 DELAY_SECONDS_MAX: Final = 100 * 365 * 86_400
-SLOTS_MAX: Final = 1_000_000
 """The greatest limit by key. `take_token` without a limit asks for this many slots."""
 ANY_KEY: Final = -1
 """What `Holder.slot_key` returns if the message has a slot for whichever key it asks for."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from millpond._core.admin.found_records import epoch_of, with_epoch
@@ -20,27 +20,20 @@ from millpond._core.queue_topics import dead_letter, dead_letters, tiers
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.work import (
-    Seen,
     ask_leaders,
-    change_seen,
     describe,
     queue_request_fields,
 )
 from millpond._transport.connection.connection import Connection
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import InvalidRequest, OperationTimeout
 from millpond.wire.records.batch import decode_batch, parse_batch
 from millpond.wire.records.record import Record, TopicPartition
 
-DEAD_LETTER_SECONDS: Final = 0.02
-"""The pause between two checks of whether a dead letter has reached its topic."""
 DOUBT_SECONDS: Final = 0.2
 """The pause before a cancellation is repeated, while a new leader does not know who holds the message
 (rule Q3).
 """
-SEARCHED_KEYS_MAX: Final = 16
-"""More keys are likely to be in most partitions, so searching for them saves nothing."""
 WAIT_SECONDS_MAX: Final = 1.0
 """How long one request waits for the holder of a cancelled message, well within an attempt's time limit."""
 
@@ -81,19 +74,6 @@ async def find(
     return with_letter(found, [_status_of(connection, *each) for each in answers.items()])
 
 
-async def partitions_with(
-    connection: Connection, topics: Sequence[str], group: str, keys: Collection[bytes], deadline: Deadline
-) -> set[TopicPartition] | None:
-    """Return the partitions that may have a queue's messages with these keys, or None if any may."""
-    # A search finds only a group's own dead letters, but a queue on their topic has those of all groups.
-    if len(keys) > SEARCHED_KEYS_MAX or topics[0].endswith(DEAD_LETTERS):
-        return None
-    try:
-        return {place for key in keys for place in await _ask(connection, topics, group, key, deadline)}
-    except InvalidRequest:  # a backlog is longer than its index
-        return None
-
-
 async def count_ahead(
     connection: Connection, topic: str, group: str, record: Record[bytes | None, bytes | None]
 ) -> tuple[int, int]:
@@ -113,23 +93,6 @@ async def count_ahead(
     ends |= {key: it.of_time for key, it in (await list_offsets(connection, questions, deadline)).items()}
     answers = (await describe(connection, group, ends | {own: record.offset}, deadline)).values()
     return sum(each.ready for each in answers), sum(each.leased for each in answers)
-
-
-async def redrive(
-    connection: Connection, topic: str, group: str, key: bytes, deadline: Deadline, *, dry_run: bool
-) -> int:
-    """Redrive the newest message with this key if it is dead. Return 1 if it was redriven, or else 0."""
-    while (found := await find(connection, topic, group, key, deadline)) and found.state == "dead":
-        letter = found.record
-        if dry_run:
-            return 1
-        # A message that is dead but still in its own topic waits for its dead letter to be written.
-        if letter.topic not in tiers(topic, connection.view.topics):
-            return await change_seen(connection, group, [Seen.of(letter)], deadline, reopen=True)
-        if connection.left_s(deadline) <= DEAD_LETTER_SECONDS:
-            raise OperationTimeout(what=f"producing the dead letter of {found.id}", timeout=deadline.timeout)
-        await asyncio.sleep(DEAD_LETTER_SECONDS)
-    return 0
 
 
 async def cancel(

@@ -17,7 +17,7 @@ from millpond._core.backoff import Deadline
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection.channel import may_have_arrived
 from millpond._transport.connection.connection import Connection
-from millpond._transport.connection.retry import Answers, Retry, leader_of
+from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import (
@@ -49,12 +49,14 @@ _BATCHES: Final = {"Describe": pb.DescribeEachRequest, "Find": pb.FindEachReques
 """The methods that have a form for several partitions, with its request."""
 
 State = Literal["ready", "leased", "waiting", "dead"]
-_STATES: Final = {
+STATE_NUMBERS: Final = {
     "ready": pb.WORK_STATE_READY,
     "leased": pb.WORK_STATE_LEASED,
     "waiting": pb.WORK_STATE_WAITING,
     "dead": pb.WORK_STATE_DEAD,
+    "settled": pb.WORK_STATE_SETTLED,
 }
+Wait = Literal["retry", "delay", "limit", "operator", "resume", "key"]
 
 
 class Listed(NamedTuple):
@@ -66,11 +68,20 @@ class Listed(NamedTuple):
     due: int
     worker: str
     leader_epoch: int | None = None
+    waits_for: Wait | None = None
+    """What it waits for, apart from earlier messages."""
 
-    @property
-    def awaits_retry(self) -> bool:
-        """Whether the message has failed, and its next attempt is not due yet."""
-        return bool(self.failures and self.due)
+
+def listed_of(message: pb.ListedWork) -> Listed:
+    waits: dict[Wait, object] = {
+        "resume": message.paused,
+        "operator": message.awaits_operator,
+        "retry" if message.failures else "delay": message.due_ms,
+        "limit": message.limited,
+    }
+    waits_for = next((name for name, applies in waits.items() if applies), None)
+    facts = message.offset, message.failures, message.reason, message.due_ms, message.worker_id
+    return Listed(*facts, message.leader_epoch, waits_for)
 
 
 class Seen(NamedTuple):
@@ -111,13 +122,13 @@ async def wait_for_letters(
     The wait is short, so that a letter that its topic rejects does not hide the others.
     """
     keys = [key for key in keys if not key.topic.endswith(DEAD_LETTERS)]  # their messages never die
-    first = await describe(connection, group, dict.fromkeys(keys), deadline)
+    first = await describe(connection, group, dict.fromkeys(keys, 0), deadline)
     pending = [key for key, counts in first.items() if counts.dead_here]
     for seconds in LETTER_PAUSES:
         if not pending or connection.left_s(deadline) < 4 * seconds:
             break
         await asyncio.sleep(seconds)
-        latest = await describe(connection, group, dict.fromkeys(pending), deadline)
+        latest = await describe(connection, group, dict.fromkeys(pending, 0), deadline)
         pending = [key for key, counts in latest.items() if counts.dead - counts.dead_here < first[key].dead]
     await catch_up(connection, deadline)  # the first dead letter may have just created its topic
 
@@ -136,16 +147,13 @@ async def list_page(
     """List the messages in this state from offset `start` on. A page shorter than `limit` is the last."""
     request = pb.ListWorkRequest(
         **queue_request_fields(connection, group, key),
-        state=_STATES[state],
+        state=STATE_NUMBERS[state],
         after=start - 1 if start else None,
         limit=limit,
         reason=reason,
     )
     answers = await ask_leaders(connection, "List", {key: request}, deadline)
-    return [
-        Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id, each.leader_epoch)
-        for each in answers[key].messages
-    ]
+    return [*map(listed_of, answers[key].messages)]
 
 
 async def wait_for_filter(
@@ -156,7 +164,7 @@ async def wait_for_filter(
     This lists the messages past the end of each log. A broker answers with a page that is not full only when
     its filter has judged everything.
     """
-    past_the_end: dict[str, Any] = {"state": _STATES["ready"], "after": OFFSET_MAX - 1, "limit": 1}
+    past_the_end: dict[str, Any] = {"state": STATE_NUMBERS["ready"], "after": OFFSET_MAX - 1, "limit": 1}
     requests = {
         key: pb.ListWorkRequest(**queue_request_fields(connection, group, key), **past_the_end)
         for key in keys
@@ -200,12 +208,13 @@ async def change(
     *,
     reopen: bool,
     spares_redriven: bool = False,
+    replaces_letters: bool = False,
     leader_epoch: int | None = None,
 ) -> int:
     """Settle the messages in these offset ranges, or with `reopen` redrive them. Return how many changed.
 
     `spares_redriven`: do not settle dead letters that were redriven meanwhile. `leader_epoch`: the epoch in
-    which the offsets were seen.
+    which the offsets were seen. `replaces_letters`: as in `ChangeWorkRequest`.
     """
     changed = 0
     waiting = {key: list(parts) for key, parts in ranges.items() if parts}
@@ -216,6 +225,7 @@ async def change(
             named: dict[str, Any] = {
                 "reopen" if reopen else "settle": some,
                 "spares_redriven": spares_redriven,
+                "replaces_letters": replaces_letters,
                 "leader_epoch": leader_epoch,
             }
             requests[key] = pb.ChangeWorkRequest(**queue_request_fields(connection, group, key), **named)
@@ -342,11 +352,16 @@ def queue_request_fields(connection: Connection, group: str, key: TopicPartition
 
 
 async def ask_leaders(
-    connection: Connection, method: str, requests: Mapping[TopicPartition, Any], deadline: Deadline
+    connection: Connection,
+    method: str,
+    requests: Mapping[TopicPartition, Any],
+    deadline: Deadline,
+    *,
+    attempt_s: float = ATTEMPT_SECONDS,
 ) -> dict[TopicPartition, Any]:
     """Send each request to the leader of its partition, waiting for failovers until the deadline."""
     topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
-    retry = Retry(connection, deadline, topics=topics)
+    retry = Retry(connection, deadline, topics=topics, attempt_s=attempt_s)
     ask = _ask_leader_in_batches if method in _BATCHES and len(requests) > 1 else _ask_leader
     return await retry.call_leaders(requests, partial(ask, retry, method))
 

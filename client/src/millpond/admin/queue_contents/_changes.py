@@ -3,28 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 
 from millpond._core.queue_messages import Cancellation, checked_key, checked_wait
 from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
+from millpond._transport.admin.selections import Selection, change_selected, count_selected
 from millpond.admin.queue_contents._description import _unsettled_count
+from millpond.admin.queue_contents._redrive import QueueRedrive
 from millpond.admin.queue_contents._search import (
     STATES,
-    QueueSearch,
     State,
     _checked_state,
     _FoundMessage,
     _MessageFilter,
 )
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.records.record import TopicPartition
 
 
-class QueueChanges(QueueSearch):
+class QueueChanges(QueueRedrive):
     """Methods to settle or reopen the messages in work queues."""
 
     async def cancel_message(
@@ -68,7 +70,8 @@ class QueueChanges(QueueSearch):
         keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
-        key: bytes | None = None,
+        before: Mapping[TopicPartition, int] | None = None,
+        reorder_keys: bool = False,
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
@@ -76,7 +79,8 @@ class QueueChanges(QueueSearch):
 
         Without filters, all of the queue's dead letters are redriven. Nothing is copied, and other groups do
         not receive them. A message that fails permanently again becomes a dead letter again. In an
-        ordered queue, a key's redriven messages run one at a time, in the order in which they failed.
+        ordered queue, a redriven message takes its key's turn, before the key's newer messages. If the call
+        fails there, repeating it can run a message twice.
 
         Args:
             topic: The name of the queue's topic.
@@ -87,8 +91,10 @@ class QueueChanges(QueueSearch):
             keys: Only messages with one of these keys.
             limit: The maximum number of messages to redrive. `None` means no limit.
             id: Only the message with this ID, such as `emails-0-17`.
-            key: Redrive only the message that `find_message` returns for this key, without reading the other
-                dead letters. Cannot be combined with another filter.
+            before: Only messages before these offsets, such as those that a dry run has counted. Other
+                partitions are left out.
+            reorder_keys: In an ordered queue, also redrive the messages that have expired or that retention
+                has deleted from their topic. They run concurrently with newer messages of their keys.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -98,24 +104,19 @@ class QueueChanges(QueueSearch):
         Raises:
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
-            InvalidConfig: `key` is combined with another filter, `id` is not a message ID, or `limit` is
-                below 1.
+            InvalidConfig: `id` is not a message ID, or `limit` is below 1.
+            InvalidRequest: Some messages need `reorder_keys`. Nothing was redriven.
         """
         timeout = in_seconds(timeout)
         wanted = self._make_filter(
             group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
         )
-        if key is not None:
-            if (since, reason, keys, limit, id) != (None, None, None, None, None):
-                raise InvalidConfig(
-                    key="key", reason="cannot be combined with since, reason, keys, limit or id"
-                )
-            topic, group = await self._queue_with_key(topic, group, checked_key(key), wanted.deadline)
-            return await single_messages.redrive(
-                self._connection, topic, group, checked_key(key), wanted.deadline, dry_run=dry_run
-            )
-        found = await self._find_messages(topic, ("dead",), wanted)
-        return await self._settle_or_redrive(found, wanted, reopen=True, dry_run=dry_run)
+        selected = await self._selections(topic, ("dead",), wanted._replace(before=before))
+        if dry_run:
+            return await self._count(selected, wanted)
+        found = await self._find_messages(selected, ("dead",), wanted)
+        seen = (calls.Seen(each.key, each.listed.offset, each.listed.leader_epoch) for each in found)
+        return await self._redrive(group, seen, wanted.deadline, reorders_keys=reorder_keys)
 
     async def purge(
         self,
@@ -128,12 +129,14 @@ class QueueChanges(QueueSearch):
         keys: Iterable[bytes] | None = None,
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
+        before: Mapping[TopicPartition, int] | None = None,
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
         """Discard a queue's messages by settling them unprocessed.
 
-        Other groups still receive the messages.
+        The purge takes effect at one instant in each partition, so none of its messages is delivered
+        afterwards. Handlers that are running finish. Other groups still receive the messages.
 
         Args:
             topic: The name of the queue's topic.
@@ -145,6 +148,8 @@ class QueueChanges(QueueSearch):
             keys: Only messages with one of these keys.
             limit: The maximum number of messages to purge. `None` means no limit.
             id: Only the message with this ID, such as `emails-0-17`.
+            before: Only messages before these offsets, such as those that a dry run has counted. Other
+                partitions are left out.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -160,42 +165,51 @@ class QueueChanges(QueueSearch):
         wanted = self._make_filter(
             group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
         )
+        wanted = wanted._replace(before=before)
         if state is None and (reason, keys, id, limit) == (None, None, None, None):
             return await self._purge_all(topic, wanted, dry_run=dry_run)
         states = STATES[:-1] if state is None else (_checked_state(state),)
-        found = await self._find_messages(topic, states, wanted)
-        return await self._settle_or_redrive(found, wanted, reopen=False, dry_run=dry_run)
+        selected = await self._selections(topic, states, wanted)
+        if dry_run:
+            return await self._count(selected, wanted)
+        if limit is not None:
+            selected = _shares_of(selected, await self._find_messages(selected, states, wanted))
+        return await change_selected(self._connection, group, selected, "purge", wanted.deadline)
 
     async def _purge_all(self, topic: str, wanted: _MessageFilter, *, dry_run: bool) -> int:
         """Purge whole offset ranges without listing their messages, of which there may be millions."""
         group = wanted.group
         deadline = wanted.deadline
         queue = await self._require_queue(topic, group, deadline)
-        keys = self._partitions_of(await self._tiers_of(topic, group, deadline, wanted.access))
+        selected = await self._selections(topic, STATES[:-1], wanted)
+        spans = {key: (it.start, it.end) for key, it in selected.items() if not it.own_letters}
         if queue.settings.filter:
-            await calls.wait_for_filter(self._connection, group, keys, deadline)
-        starts = await self._start_offsets(keys, wanted)
-        # Redriven dead letters are listed one by one, since all groups share the dead-letter topic.
-        redriven = await self._find_messages(topic, STATES[:-1], wanted, letters_only=True)
-        count = await self._settle_or_redrive(redriven, wanted, reopen=False, dry_run=dry_run)
+            await calls.wait_for_filter(self._connection, group, list(spans), deadline)
+        # Redriven dead letters are selected one by one, since all groups share the dead-letter topic.
+        redriven = {key: it for key, it in selected.items() if it.own_letters}
         if not dry_run:
-            ranges = {key: [(starts[key], OFFSET_MAX)] for key in keys}
+            count = await change_selected(self._connection, group, redriven, "purge", deadline)
+            ranges = {key: [span] for key, span in spans.items()}
             return count + await calls.change(self._connection, group, ranges, deadline, reopen=False)
-        whole, before = await asyncio.gather(
-            calls.describe(self._connection, group, dict.fromkeys(keys), deadline),
-            calls.describe(self._connection, group, starts, deadline),
+        before, whole = await asyncio.gather(
+            calls.describe(self._connection, group, {key: min(it) for key, it in spans.items()}, deadline),
+            calls.describe(self._connection, group, {key: end for key, (_, end) in spans.items()}, deadline),
         )
-        return (
-            count + sum(map(_unsettled_count, whole.values())) - sum(map(_unsettled_count, before.values()))
-        )
+        count = sum(map(_unsettled_count, whole.values())) - sum(map(_unsettled_count, before.values()))
+        return count + await self._count(redriven, wanted)
 
-    async def _settle_or_redrive(
-        self, found: Sequence[_FoundMessage], wanted: _MessageFilter, *, reopen: bool, dry_run: bool
-    ) -> int:
-        seen = [calls.Seen(each.key, each.listed.offset, each.listed.leader_epoch) for each in found]
-        if dry_run:
-            return len({(each.key, each.offset) for each in seen})
-        are_dead = all(each.state == "dead" for each in found)
-        return await calls.change_seen(
-            self._connection, wanted.group, seen, wanted.deadline, reopen=reopen, spares_redriven=are_dead
-        )
+    async def _count(self, selected: Mapping[TopicPartition, Selection], wanted: _MessageFilter) -> int:
+        counted = await count_selected(self._connection, wanted.group, selected, wanted.deadline)
+        return min(counted.by_state.total(), wanted.limit or OFFSET_MAX)
+
+
+def _shares_of(
+    selected: Mapping[TopicPartition, Selection], found: Sequence[_FoundMessage]
+) -> dict[TopicPartition, Selection]:
+    """Narrow each selection to the messages that were found, which are in the order of their offsets."""
+    counts = Counter(each.key for each in found)
+    last = {each.key: each.listed for each in found}
+    return {
+        key: selected[key]._replace(end=it.offset + 1, limit=counts[key], leader_epoch=it.leader_epoch)
+        for key, it in last.items()
+    }

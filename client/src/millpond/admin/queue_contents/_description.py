@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -13,10 +14,14 @@ from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.selections import Selection, count_selected, list_selected
+from millpond._transport.admin.work import Wait
 from millpond.admin.queue_contents._search import (
-    PAGE,
     STATES,
+    QueueMessage,
     QueueSearch,
+    State,
+    _FoundMessage,
     _MessageFilter,
 )
 from millpond.admin.queues import Order
@@ -29,10 +34,8 @@ from millpond.wire.records.record import TopicPartition
 
 BLOCKED_MAX: Final = 10
 """The most blocked keys that a description names."""
-BLOCKED_PAGES: Final = (100, PAGE)
-"""The sizes of the pages of a partition's waiting messages in which a description looks for blocked keys.
-Dashboards poll for descriptions, so one must not list a whole backlog.
-"""
+_MAY_BLOCK: Final[tuple[State, ...]] = ("ready", "waiting")
+"""A message that waits for a limit counts as ready."""
 _ORDERS: Final[Mapping[int, Order]] = {1: "key", 2: "strict"}
 """The ordering modes, by the numbers that brokers report."""
 
@@ -64,19 +67,28 @@ class QueueWorker:
 
 @dataclass(frozen=True, kw_only=True)
 class BlockedKey:
-    """A key of an ordered queue whose first message has failed and is waiting for a retry."""
+    """A key of an ordered queue whose first message has to wait, and holds up the others."""
 
     key: bytes | None
+    waits_for: Wait
+    """What the message waits for: its next attempt after a failure (`"retry"`) or a release (`"delay"`), a
+    token or slot (`"limit"`), a retry or resume after its final failure (`"operator"`), or the end of its
+    key's pause (`"resume"`).
+    """
     id: str
-    """The ID of the failed message."""
+    """The ID of the message."""
+    partition: TopicPartition
+    """The partition of its record."""
+    offset: int
+    """The offset of its record."""
     timestamp: int
-    """When that message was written, in milliseconds since the Unix epoch."""
+    """When the message was written, in milliseconds since the Unix epoch."""
     attempts: int
     """The number of failed attempts."""
     reason: str
     """Why the latest attempt failed."""
-    due: int
-    """The time of the next attempt, in milliseconds since the Unix epoch."""
+    due: int | None
+    """The time of the next attempt, in milliseconds since the Unix epoch, or `None` if that is not known."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,10 +125,13 @@ class QueueDescription(AsDict):
     brokers are still reading the backlog. The counts are final when this is 0.
     """
     blocked: tuple[BlockedKey, ...] = ()
-    """In an ordered queue, up to ten blocked keys, starting with the one whose failed message is oldest. They
-    are taken from about the first 10,000 waiting messages of each partition. Empty if the caller may not read
-    the topic.
+    """In an ordered queue, the first ten keys that `blocked_keys` lists. With `keys`, it includes those that are
+    paused and have messages. Empty if the caller may not read the topic.
     """
+    blocked_keys: int = 0
+    """The number of blocked keys."""
+    paused_keys: int = 0
+    """The number of keys in the whole queue that `pause_queue` has paused."""
     order: Order = "none"
     """The order in effect: the strictest that the queue's settings or one of its workers ask for."""
 
@@ -142,8 +157,8 @@ class QueueDescribing(QueueSearch):
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
             priority: Count only messages of this priority. `None` counts all priorities.
-            keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons` and `blocked` to
-                the present messages with these keys. The call then reads the backlog of their partitions.
+            keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons`, `blocked` and
+                `blocked_keys` to the present messages with these keys.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
@@ -163,12 +178,13 @@ class QueueDescribing(QueueSearch):
         ]
         dead = dead_letters_of(counted, known)
         partitions = self._partitions_of((*counted, *dead))
-        found = await calls.describe(self._connection, group, dict.fromkeys(partitions), deadline)
+        ends = dict.fromkeys(partitions, None if keys is None else 0)
+        found = await calls.describe(self._connection, group, ends, deadline)
         oldest = {key: it.oldest_offset for key, it in found.items() if it.HasField("oldest_offset")}
         counts: Counter[str] = Counter()
         reasons: Counter[str] = Counter()
         for key, answer in found.items():
-            for name in ("ready", "leased", "waiting", "expired"):
+            for name in ("ready", "leased", "waiting", "expired", "blocked_keys"):
                 counts[name] += getattr(answer, name)
             # Dead letters that were redriven count in their present state, and no longer as dead.
             counts["dead"] += -answer.settled - _unsettled_count(answer) if key.topic in dead else answer.dead
@@ -177,7 +193,7 @@ class QueueDescribing(QueueSearch):
         has_deleted = any(answer.trimmed for key, answer in found.items() if key.topic in dead)
         # A queue that keeps no dead letters counts the messages that it has dropped.
         lacks_letters = queue.settings.dead_letter and counts["dead"] > counts["dead_max"]
-        if has_deleted or lacks_letters:
+        if (has_deleted or lacks_letters) and keys is None:
             # "dead" still counts deleted dead letters.
             if not has_deleted:  # either a whole topic was deleted, or letters arrived during the count
                 pending = sum(answer.dead_here for key, answer in found.items() if key.topic not in dead)
@@ -188,26 +204,30 @@ class QueueDescribing(QueueSearch):
             answer for key, answer in found.items() if group_in(key.topic, group) == group
         )
         reasons = reasons if counts["waiting"] or counts["dead"] > 0 else Counter()
-        with_waiting = [key for key, answer in found.items() if answer.waiting]
+        selected: dict[TopicPartition, Selection] = {}
         if wanted.keys is not None:
-            selected = await self._find_messages(topic, STATES, wanted)
-            # A message that changes its state during the search is listed twice.
-            latest = {(it.key, it.listed.offset): it for it in selected if it.key in found}
+            selected = {
+                k: it for k, it in (await self._selections(topic, STATES, wanted)).items() if k in found
+            }
+            by_state, reasons, oldest = await count_selected(self._connection, group, selected, deadline)
             for state in STATES:
-                counts[state] = sum(it.state == state for it in latest.values())
-            reasons = Counter(it.listed.reason for it in latest.values() if it.listed.reason)
-            unsettled = sorted((place for place, it in latest.items() if it.state != "dead"), reverse=True)
-            oldest = dict(unsettled)  # a partition's lowest offset comes last
-            with_waiting = [key for key in with_waiting if key in oldest]
+                counts[state] = by_state[state]
         questions = [OffsetQuestion(known[it.topic], it.partition, next_offset=oldest[it]) for it in oldest]
         ages = await list_offsets(self._connection, questions, deadline)
         asked = {queue.settings.order, *(member.order for member in members)}
         order = next((each for each in reversed([*_ORDERS.values()]) if each in asked), None)
         blocked: list[BlockedKey] = []
-        if order is not None:
+        if wanted.keys is not None and order is not None and oldest:
+            blocking = {key: selected[key]._replace(states=_MAY_BLOCK, only_blocking=True) for key in oldest}
+            blocked = await self._find_blocked_keys(blocking, wanted)
+            counts["blocked_keys"] = len(blocked)
+        elif counts["blocked_keys"]:
+            first = Selection(_MAY_BLOCK, only_blocking=True, limit=BLOCKED_MAX)
+            blocking = {
+                k: first._replace(own_letters=k.topic in dead) for k, it in found.items() if it.blocked_keys
+            }
             with suppress(Forbidden):  # counting needs no permission to read
-                for key in with_waiting:
-                    blocked += await self._find_blocked_keys(key, wanted, has_letters=key.topic in dead)
+                blocked = await self._find_blocked_keys(blocking, wanted)
         return QueueDescription(
             topic=topic,
             group=group,
@@ -224,32 +244,55 @@ class QueueDescribing(QueueSearch):
             full=sum(answer.full for answer in found.values()),
             depth=queue.settings.depth,
             unjudged=sum(answer.unjudged for answer in found.values()),
-            blocked=tuple(sorted(blocked, key=lambda each: each.timestamp)[:BLOCKED_MAX]),
+            blocked=tuple(blocked[:BLOCKED_MAX]),
+            blocked_keys=counts["blocked_keys"],
+            paused_keys=queue.settings.paused_keys,
             order=order or "none",
         )
 
-    async def _find_blocked_keys(
-        self, key: TopicPartition, wanted: _MessageFilter, *, has_letters: bool
+    async def blocked_keys(
+        self,
+        topic: str,
+        group: str,
+        *,
+        limit: int = 100,
+        after: Mapping[TopicPartition, int] | None = None,
+        timeout: Duration | None = None,
     ) -> list[BlockedKey]:
-        """Return the first blocked keys of a partition. Only a key's first message can await a retry, so they
-        are the keys of the first such messages.
+        """List the blocked keys of an ordered queue, starting with the one whose first message is oldest.
+
+        `paused_keys` lists the keys that `pause_queue` has paused.
+
+        Args:
+            topic: The name of the queue's topic.
+            group: The name of the queue's worker group.
+            limit: The maximum number of keys to return.
+            after: The offset to start at in each partition. To get the next page, pass the offset after the
+                last one returned from each.
+            timeout: Seconds to wait. `None` uses the client's timeout.
+
+        Raises:
+            UnknownTopic: The topic does not exist.
+            UnknownGroup: The topic has no queue for this group.
         """
-        wanted = wanted._replace(limit=BLOCKED_MAX, only_awaiting_retry=True)
-        sizes = BLOCKED_PAGES if wanted.keys is None else None
-        failed = await self._find_in_partition(
-            key, "waiting", 0, wanted, has_letters=has_letters, sizes=sizes
-        )
-        return [
-            BlockedKey(
-                key=each.record.key,
-                id=each.id,
-                timestamp=each.record.timestamp,
-                attempts=each.attempts,
-                reason=each.reason,
-                due=each.due or 0,
-            )
-            for each in await self._read_messages(failed, wanted.deadline)
-        ]
+        wanted = self._make_filter(group, None, None, None, limit=limit, timeout=in_seconds(timeout))
+        wanted = wanted._replace(after=after or {}, only_blocking=True)
+        selected = await self._selections(topic, _MAY_BLOCK, wanted)
+        found = await calls.describe(self._connection, group, dict.fromkeys(selected, 0), wanted.deadline)
+        ordered = {key: it for key, it in selected.items() if found[key].ordered}
+        return (await self._find_blocked_keys(ordered, wanted))[:limit]
+
+    async def _find_blocked_keys(
+        self, blocking: Mapping[TopicPartition, Selection], wanted: _MessageFilter
+    ) -> list[BlockedKey]:
+        """Merge the partitions' blocked keys by age. Each partition's stay in the order of their offsets."""
+        by_partition = []
+        pages = await list_selected(self._connection, wanted.group, blocking, wanted.deadline)
+        for key, page in pages.items():
+            found = (_FoundMessage(key, "waiting", it, blocking[key].own_letters) for it in page)
+            messages = await self._read_messages(found, wanted.deadline)
+            by_partition.append(sorted(map(_blocked_by, messages), key=lambda it: it.offset))
+        return list(heapq.merge(*by_partition, key=lambda it: it.timestamp))
 
     async def _count_stored_letters(self, topics: Sequence[str], group: str, deadline: Deadline) -> int:
         """Count these topics' dead letters, of any group, that `group` has neither settled nor redriven."""
@@ -257,6 +300,21 @@ class QueueDescribing(QueueSearch):
         keys = self._partitions_of(dead_letters_of(topics, self._connection.view.topics))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         return sum(answer.dead_here - _unsettled_count(answer) for answer in found.values())
+
+
+def _blocked_by(message: QueueMessage) -> BlockedKey:
+    record = message.record
+    return BlockedKey(
+        key=record.key,
+        waits_for=message.waits_for or "key",
+        id=message.id,
+        partition=TopicPartition(record.topic, record.partition),
+        offset=record.offset,
+        timestamp=record.timestamp,
+        attempts=message.attempts,
+        reason=message.reason,
+        due=message.due,
+    )
 
 
 def _merge_workers(answers: Iterable[Any]) -> tuple[QueueWorker, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import repeat, zip_longest
+from itertools import zip_longest
 from types import MappingProxyType
 from typing import Final, Literal, NamedTuple
 
@@ -17,24 +17,20 @@ from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.queue_access import Access
-from millpond._transport.admin.work import Listed
+from millpond._transport.admin.selections import Selection, list_selected
+from millpond._transport.admin.work import Listed, Wait
 from millpond.admin.queue_contents._topics import QueueTopics
 from millpond.consumer import Consumer, Isolation
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
-from millpond.wire.rate_topics import group_in
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.timestamps import milliseconds
 
 State = Literal["ready", "leased", "waiting", "dead"]
 """A message's state: available, held by a worker, waiting for its next attempt, or dead-lettered."""
 STATES: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
-PAGE: Final = 10_000
-"""The most messages that one request to a broker lists."""
-LETTERS: Final = 1_000
-"""The most dead letters that are read in one page."""
 SEEK_AFTER: Final = 2_000
 """To skip more records than this, the reader seeks; otherwise it reads through them."""
 BUFFER_BYTES: Final = 4 << 20
@@ -60,6 +56,8 @@ class QueueMessage:
     """The ID of the worker that holds the message, if any."""
     record: Stored
     """The stored record. For a dead letter, it comes from the dead-letter topic."""
+    waits_for: Wait | None = None
+    """What the message waits for: as `BlockedKey.waits_for`, or `"key"` for an earlier message of its key."""
 
 
 class _MessageFilter(NamedTuple):
@@ -76,25 +74,17 @@ class _MessageFilter(NamedTuple):
     access: Access = "view"
     """Rate topics are included only if the caller has this access to them."""
     keys: frozenset[bytes] | None = None
-    """All leaders are asked where these are, since a producer may have chosen any partition."""
-    only_awaiting_retry: bool = False
-
-    def matches(self, message_id: str, listed: Listed) -> bool:
-        """Whether a message has the requested id and failure. Its time and key are checked elsewhere."""
-        if self.only_awaiting_retry and not listed.awaits_retry:
-            return False
-        return self.id in (None, message_id) and (self.reason is None or self.reason in listed.reason)
-
-    def has_key_of(self, record: Stored) -> bool:
-        """Whether a record has one of the requested keys."""
-        return self.keys is None or record.key in self.keys
+    before: Mapping[TopicPartition, int] | None = None
+    """The offset at which the search ends in each partition. Other partitions are left out."""
+    only_blocking: bool = False
+    only_failed: bool = False
 
 
 class _FoundMessage(NamedTuple):
     key: TopicPartition
     state: State
     listed: Listed
-    id: str
+    is_letter: bool
 
 
 class QueueSearch(QueueTopics):
@@ -138,7 +128,8 @@ class QueueSearch(QueueTopics):
         timeout = in_seconds(timeout)
         wanted = self._make_filter(group, since, reason, None, keys=keys, limit=limit, timeout=timeout)
         wanted = wanted._replace(after=after or {})
-        found = await self._find_messages(topic, (_checked_state(state),), wanted)
+        states = (_checked_state(state),)
+        found = await self._find_messages(await self._selections(topic, states, wanted), states, wanted)
         return await self._read_messages(found, wanted.deadline)
 
     async def find_message(
@@ -207,122 +198,69 @@ class QueueSearch(QueueTopics):
         answers = await list_offsets(self._connection, questions, wanted.deadline)
         return {key: max(answer.of_time, starts[key]) for key, answer in answers.items()}
 
-    async def _find_messages(
-        self, topic: str, states: Sequence[State], wanted: _MessageFilter, *, letters_only: bool = False
-    ) -> list[_FoundMessage]:
-        """Return the messages in these states that match the filter.
-
-        The result takes one message from each partition in turn, so that the partitions share the limit.
-        `letters_only`: search only the dead-letter topics.
-        """
+    async def _selections(
+        self, topic: str, states: Sequence[State], wanted: _MessageFilter
+    ) -> dict[TopicPartition, Selection]:
+        """Return what to ask of each partition. All are asked for a key, since a producer may choose any."""
         await self._require_queue(topic, wanted.group, wanted.deadline)
         names = await self._tiers_of(topic, wanted.group, wanted.deadline, wanted.access)
         if "dead" in states:
             await calls.wait_for_letters(
                 self._connection, wanted.group, self._partitions_of(names), wanted.deadline
             )
-        known = self._connection.view.topics
-        searched = None
-        if wanted.keys is not None:
-            searched = await single_messages.partitions_with(
-                self._connection,
-                [*names, *dead_letters_of(names, known)],
-                wanted.group,
-                wanted.keys,
-                wanted.deadline,
-            )
-        found = []
-        for state in states:
-            keys = [] if state == "dead" or letters_only else self._partitions_of(names)
-            if wanted.id is not None:
-                keys = [key for key in keys if key == _parse_message_id(wanted.id)[0]]
-            # The dead-letter topics are always searched: a redriven dead letter can be in any state.
-            letters = self._partitions_of(dead_letters_of(names, known))
-            keys = [key for key in (*keys, *letters) if searched is None or key in searched]
-            starts = await self._start_offsets(keys, wanted)
-            for key, start in starts.items():
-                found.append(
-                    await self._find_in_partition(key, state, start, wanted, has_letters=key in letters)
-                )
-        return [each for turn in zip_longest(*found) for each in turn if each is not None][: wanted.limit]
+        of_letters = Selection(
+            states,
+            keys=wanted.keys or (),
+            reason=wanted.reason or "",
+            only_blocking=wanted.only_blocking,
+            only_failed=wanted.only_failed,
+            own_letters=True,
+            limit=wanted.limit,
+        )
+        of_messages = of_letters._replace(states=[it for it in states if it != "dead"], own_letters=False)
+        partitions = self._partitions_of(names) if of_messages.states else []
+        if (place := place_of(wanted.id or "")) is not None:
+            key, offset = place
+            names = [name for name in names if name == key.topic]
+            partitions = [it for it in partitions if it == key]
+            of_messages = of_messages._replace(start=offset, end=offset + 1)
+            of_letters = of_letters._replace(origin=(key.partition, offset))
+        # The dead-letter topics are always searched: a redriven dead letter can be in any state.
+        letters = self._partitions_of(dead_letters_of(names, self._connection.view.topics))
+        whole = dict.fromkeys(partitions, of_messages) | dict.fromkeys(letters, of_letters)
+        ends = dict.fromkeys(whole, OFFSET_MAX) if wanted.before is None else wanted.before
+        searched = [key for key in whole if key in ends and wanted.keys != frozenset()]
+        return {
+            key: whole[key]._replace(start=max(start, whole[key].start), end=min(ends[key], whole[key].end))
+            for key, start in (await self._start_offsets(searched, wanted)).items()
+        }
 
-    async def _find_in_partition(
-        self,
-        key: TopicPartition,
-        state: State,
-        start: int,
-        wanted: _MessageFilter,
-        *,
-        has_letters: bool,
-        sizes: Iterable[int] | None = None,
+    async def _find_messages(
+        self, selected: Mapping[TopicPartition, Selection], states: Sequence[State], wanted: _MessageFilter
     ) -> list[_FoundMessage]:
-        """Return the matching messages of one partition from `start` on. `has_letters`: the partition belongs
-        to a dead-letter topic. `sizes`: search only as far as pages of these sizes reach.
+        """List the selected messages. The result takes one message from each partition in turn, so that the
+        partitions share the limit.
         """
-        found: list[_FoundMessage] = []
-        usual_size = PAGE
-        is_dead = state == "dead"
-        if has_letters:
-            usual_size = LETTERS
-        elif wanted.id is not None:
-            sizes = (1,)
-            start = max(start, _parse_message_id(wanted.id)[1])
-        elif wanted.limit is not None and wanted.keys is None:
-            usual_size = min(PAGE, wanted.limit)
-        for size in sizes or repeat(usual_size):
-            page = await calls.list_page(
-                self._connection,
-                wanted.group,
-                key,
-                state=state,
-                start=start,
-                limit=size,
-                # The reason of a dead letter is in its record's headers, so the broker cannot filter by it.
-                reason="" if is_dead else wanted.reason or "",
-                deadline=wanted.deadline,
-            )
-            matching = self._matching_dead_letters if has_letters else self._matching_messages
-            found += await matching(key, state, page, wanted)
-            if len(page) < size or (wanted.limit is not None and len(found) >= wanted.limit):
-                break
-            start = page[-1].offset + 1
-        return found[: wanted.limit]
-
-    async def _matching_messages(
-        self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _MessageFilter
-    ) -> list[_FoundMessage]:
-        """Return the page's matching messages. Their records are read only to check their keys."""
-        passing = {each.offset: each for each in page if wanted.matches(_message_id(key, each.offset), each)}
-        offsets = list(passing)
-        if wanted.keys is not None:
-            records = await self._read_records(key, offsets, wanted.deadline)
-            offsets = [record.offset for record in records if wanted.has_key_of(record)]
-        return [_FoundMessage(key, state, passing[offset], _message_id(key, offset)) for offset in offsets]
-
-    async def _matching_dead_letters(
-        self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _MessageFilter
-    ) -> list[_FoundMessage]:
-        """Return the page's matching dead letters of this group. All groups share the dead-letter topic."""
-        found = []
-        by_offset = {each.offset: each for each in page}
-        for record in await self._read_records(key, list(by_offset), wanted.deadline):
-            letter = dead_letter(record, self._connection.view.full_name(""))
-            if letter is None or letter.group != group_in(key.topic, wanted.group):
-                continue
-            listed = by_offset[record.offset]
-            if state == "dead":
-                listed = Listed(record.offset, letter.attempts, letter.reason, 0, "", listed.leader_epoch)
-            if wanted.matches(letter.id, listed) and wanted.has_key_of(record):
-                found.append(_FoundMessage(key, state, listed, letter.id))
-        return found
+        found = {key: dict[int, _FoundMessage]() for key in selected}
+        for state in states:
+            asked = {key: it._replace(states=[state]) for key, it in selected.items() if state in it.states}
+            pages = await list_selected(self._connection, wanted.group, asked, wanted.deadline)
+            for key, page in pages.items():
+                found[key] |= {
+                    listed.offset: _FoundMessage(key, state, listed, asked[key].own_letters)
+                    for listed in page
+                }
+        in_order = ([by_offset[at] for at in sorted(by_offset)] for by_offset in found.values())
+        return [each for turn in zip_longest(*in_order) for each in turn if each is not None][: wanted.limit]
 
     async def _read_messages(self, found: Iterable[_FoundMessage], deadline: Deadline) -> list[QueueMessage]:
         """Return these messages with their records, sorted by timestamp."""
+        prefix = self._connection.view.full_name("")
         by_partition: dict[TopicPartition, dict[int, _FoundMessage]] = {}
         for each in found:
             by_partition.setdefault(each.key, {})[each.listed.offset] = each
         messages = [
-            _to_queue_message(of_it[record.offset], record)
+            queue_message(*of_it[record.offset][1:], record, prefix)
             for key, of_it in by_partition.items()
             for record in await self._read_records(key, sorted(of_it), deadline)
         ]
@@ -365,25 +303,20 @@ class QueueSearch(QueueTopics):
         return found
 
 
-def _parse_message_id(message_id: str) -> tuple[TopicPartition, int]:
-    place = place_of(message_id)
-    assert place is not None, "it was checked"
-    return place
-
-
-def _message_id(key: TopicPartition, offset: int) -> str:
-    return f"{key.topic}-{key.partition}-{offset}"
-
-
-def _to_queue_message(found: _FoundMessage, record: Stored) -> QueueMessage:
+def queue_message(state: State, listed: Listed, is_letter: bool, record: Stored, prefix: str) -> QueueMessage:
+    """`is_letter`: the record is in the queue's dead-letter topic. `prefix` is that of the tenant."""
+    letter = dead_letter(record, prefix) if is_letter else None
+    if letter is not None and state == "dead":
+        listed = listed._replace(failures=letter.attempts, reason=letter.reason)
     return QueueMessage(
-        id=found.id,
-        state=found.state,
-        attempts=found.listed.failures,
-        reason=found.listed.reason,
-        due=found.listed.due or None,
-        worker=found.listed.worker,
-        record=with_epoch(record, found.listed.leader_epoch),
+        id=f"{record.topic}-{record.partition}-{record.offset}" if letter is None else letter.id,
+        state=state,
+        attempts=listed.failures,
+        reason=listed.reason,
+        due=listed.due or None,
+        worker=listed.worker,
+        record=with_epoch(record, listed.leader_epoch),
+        waits_for=listed.waits_for or ("key" if state == "waiting" else None),
     )
 
 

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from contextvars import Context, ContextVar
 from functools import cached_property
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any, Final, TypeVar
 
 import mmh3
@@ -23,6 +23,7 @@ T = TypeVar("T")
 PARTS_MAX: Final = 16
 """How many parts of each container or model count. All branches may get the same large one."""
 DEPTH_MAX: Final = 2
+MARKS: Final = 1 << 48
 
 
 class _Start:
@@ -35,7 +36,7 @@ class _Start:
     @cached_property
     def mark(self) -> int:
         texts = (hex(it) if isinstance(it, int) else str(it) for it in self._data)
-        return mmh3.hash128("\0".join([self._name, *texts]).encode(errors="replace")) % 2**48
+        return mmh3.hash128("\0".join([self._name, *texts]).encode(errors="replace")) % MARKS
 
 
 _starts: Final[ContextVar[tuple[_Start, ...]]] = ContextVar("millpond_lineage", default=())
@@ -67,4 +68,6 @@ def start_marked(create_task: Callable[..., T], coroutine: Any, **options: Any) 
 
 def marks_of(context: Context | None = None) -> tuple[int, ...]:
     """Return the marks of the task that has this context, or of the current one."""
-    return tuple(start.mark for start in (_starts.get() if context is None else context.get(_starts, ())))
+    starts = _starts.get() if context is None else context.get(_starts, ())
+    # A mark includes those before it, since a library may start equal tasks in every branch.
+    return tuple(accumulate((start.mark for start in starts), lambda outer, own: (3 * outer + own) % MARKS))

@@ -18,11 +18,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from millpond._core.worker.messages import SLOTS_MAX, Limit, Message
+from millpond._core.worker.messages import Limit, Message
 from millpond._jobs.call import TaskCall
 from millpond._platform.background import Tasks
 from millpond.tasks._working.overflow import Overflow
 from millpond.tasks.backends.base import LaneWorker
+from millpond.wire.key_rates import SLOTS_MAX
 
 SOON_SECONDS: Final = 0.5
 """The longest that a job waits in a worker for a place."""

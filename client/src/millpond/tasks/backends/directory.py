@@ -228,7 +228,7 @@ class DirectoryPort(RealPort):
         is redriven first.
         """
         queue = self._queue(lane)
-        await self._in_thread(lambda: queue.redrive(GROUP, key=key.encode()))
+        await self._in_thread(lambda: queue._redrive_newest(GROUP, key.encode()))  # noqa: SLF001 - ours
         await self._in_thread(lambda: queue.cancel_message(GROUP, key=key.encode(), wait=0))
 
     async def retry_now(self, lane: str, key: str) -> None:

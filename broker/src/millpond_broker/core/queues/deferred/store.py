@@ -12,7 +12,7 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator, Mapping
-from itertools import islice
+from itertools import compress, islice
 from typing import Final, NamedTuple
 
 from millpond.wire.ranges import OFFSET_MAX, Range
@@ -178,6 +178,13 @@ class DeferredMessages:
         """Count the records of one page that are due."""
         return self._pages[first].count_due(now_ms)
 
+    def not_due_in_page(self, first: int, now_ms: int) -> list[int]:
+        """Return the records of one page that are not due, if the page is still there."""
+        page = self._pages.get(first)
+        if page is None or page.count_due(now_ms) == len(page):
+            return []
+        return [first + place for place in compress(page.places, map(now_ms.__lt__, page.dues))]
+
     def find_due(
         self, first: int, *, since_ms: int, until_ms: int, kinds: Collection[int], count_max: int
     ) -> DueRecords:
@@ -217,6 +224,11 @@ class DeferredMessages:
             return []
         count = min(count_max, sum(self.index.count_in_page(kind, first) for kind in kinds))
         return list(islice((row for row in self.rows(first) if row.key & KIND in kinds), count))
+
+    def offsets_of(self, key: int) -> list[int]:
+        """Return the records of a key, in order."""
+        pages = ((first, self._pages[first]) for first in self.index.pages_of(key))
+        return [first + page.places[at] for first, page in pages for at in page.rows_of(key)]
 
     def rows_of(self, key: int) -> Iterator[Row]:
         """Yield the records of a key, in order. No record may change meanwhile."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from millpond.wire.ranges import OffsetSet, Range
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.deferred.store import Row
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import NEVER_LEASED
@@ -155,6 +155,26 @@ class Placement:
         raise AssertionError("there are none")
 
     # --- for administrators -----------------------------------------------------------------------------
+
+    @property
+    def has_lines(self) -> bool:
+        """Whether the placement keeps the open records by their own keys."""
+        return False
+
+    def pause(self, keys: Mapping[int, bytes]) -> Sequence[int]:
+        """Lease no record of these keys, and resume all others. Return the first record that somebody may
+        hold of each key that is newly paused. Only a placement that `has_lines` can do this.
+        """
+        return ()
+
+    def first_of_unknown_key(self) -> int:
+        """Return the first open record that is not in the `line_of` its key, or OFFSET_MAX."""
+        progress = self._changes.progress
+        return next(progress.passed.missing(progress.head, OFFSET_MAX)).start
+
+    def line_of(self, key: int) -> Sequence[int]:
+        """Return the open records of a key."""
+        return ()
 
     def count_blocked(self, end: int, now_ms: int) -> int:
         """Count the deferred records before `end` that are not due, or wait behind a record that is not."""

@@ -59,7 +59,7 @@ class Deferring(Placement):
     """The placement of a queue without order or turns.
 
     `InOrder` and `InTurns` extend it. Besides members of `Placement`, they replace only the two `_kinds_*`
-    attributes, `_defer_paused_lines`, `_place_woken` and `_wake_needed`.
+    attributes, `_defer_paused_lines`, `_place_woken`, `_want` and `_wake_needed`.
     """
 
     _kinds_by_time: tuple[int, ...] = (TIME, ORDER, TURN)

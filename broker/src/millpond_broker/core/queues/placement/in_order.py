@@ -15,7 +15,7 @@ The key of two sorts of records is not known, so nothing is offered past them (`
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -68,6 +68,8 @@ class InOrder(Deferring):
         self._foreign_kinds: Final = (TIME, TURN, SLOT, ORDER) if self._is_keyless else (TIME, TURN, SLOT)
         self._foreign_from = self._first_foreign()
         """The first foreign record that is deferred or waking, or OFFSET_MAX."""
+        self._paused: Mapping[int, bytes] = {}
+        """The keys whose records all stay deferred (rule Q25)."""
         self._stable_end = 0
         self._handlers = 0
         self._patient_until_ms = 0
@@ -81,6 +83,30 @@ class InOrder(Deferring):
     def share_among(self, partitions: int, handlers: int) -> None:
         self._handlers = handlers
         self._lines.share_among(partitions)
+
+    # --- paused keys ----------------------------------------------------------------------------------
+
+    @property
+    def has_lines(self) -> bool:
+        return not self._is_keyless
+
+    def pause(self, keys: Mapping[int, bytes]) -> Sequence[int]:
+        before = self._paused
+        if keys is before or self._is_keyless:
+            return ()
+        self._paused = keys
+        for key in before.keys() - keys.keys():
+            self._want(key)
+        for key in self._wanted[ORDER].keys() & keys.keys():
+            del self._wanted[ORDER][key]
+        lines = [line for key, line in self._lines.by_key.items() if key in keys and key not in before]
+        for line in lines:
+            self._go_on(line)
+        return sorted(line.busy[0] for line in lines if line.busy)
+
+    def _want(self, key: int) -> None:
+        if key not in self._paused:
+            super()._want(key)
 
     # --- leasing --------------------------------------------------------------------------------------
 
@@ -156,8 +182,11 @@ class InOrder(Deferring):
         self._go_on(line)
 
     def _go_on(self, line: Line) -> None:
-        """Offer a line's next records, or defer them all if the first one is not due soon."""
+        """Offer a line's next records, or defer them all if the key is paused or the first is not due soon."""
         if not line.free:
+            return
+        if line.key in self._paused:
+            self._defer_from(line, 0)
             return
         if not (line.busy or self._is_keyless):
             due_ms = self._redeliveries.get(line.free[0], NEVER_LEASED).due_ms
@@ -257,7 +286,7 @@ class InOrder(Deferring):
         """Open or defer some first ones of these new records, and return how many."""
         start, end = records
         room = self._room_for_new(room)
-        is_behind = not self._is_keyless and self._has_deferred(key)
+        is_behind = not self._is_keyless and (key in self._paused or self._has_deferred(key))
         if is_behind:
             count = 0
         elif end - start == 1 and key not in self._lines.by_key:
@@ -378,7 +407,20 @@ class InOrder(Deferring):
 
     # --- for administrators ---------------------------------------------------------------------------
 
+    def first_of_unknown_key(self) -> int:
+        if self._is_keyless:
+            return super().first_of_unknown_key()
+        progress = self._changes.progress
+        # The key of a reopened record is read only once its ticket is stored.
+        return min(self._barrier, next((part.start for part in progress.reopened), OFFSET_MAX))
+
+    def line_of(self, key: int) -> Sequence[int]:
+        line = self._lines.by_key.get(key)
+        return () if line is None else [*line.busy, *line.free]
+
     def is_blocked(self, key: int, now_ms: int) -> bool:
+        if key in self._paused:
+            return True
         line = self._lines.by_key.get(key)
         if line is not None:
             return not line.busy and self._redeliveries.get(line.free[0], NEVER_LEASED).due_ms > now_ms

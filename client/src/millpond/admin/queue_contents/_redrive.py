@@ -1,0 +1,108 @@
+"""Redrives dead letters. In an ordered queue their messages run again in their own topic, where each takes
+its key's turn (rule Q10).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from millpond._core.backoff import Deadline
+from millpond._core.queue_topics import revived
+from millpond._transport.admin import selections
+from millpond._transport.admin import work as calls
+from millpond.admin.queue_contents._search import QueueSearch, Stored
+from millpond.wire.companions import DEAD_LETTERS, EXPIRES
+from millpond.wire.errors import InvalidRequest
+from millpond.wire.jobs import is_queue_of_app
+from millpond.wire.ranges import ranges_of
+from millpond.wire.records.record import TopicPartition
+
+LETTERS: Final = 1000
+"""How many dead letters are read at a time, together with their messages."""
+
+
+class QueueRedrive(QueueSearch):
+    async def _redrive(
+        self, group: str, seen: Iterable[calls.Seen], deadline: Deadline, *, reorders_keys: bool
+    ) -> int:
+        """Return how many of these dead letters were redriven."""
+        connection = self._connection
+        by_partition = defaultdict[TopicPartition, list[calls.Seen]](list)
+        for letter in seen:
+            by_partition[letter.key].append(letter)
+        in_place: list[calls.Seen] = []
+        in_turn: list[calls.Seen] = []
+        messages = defaultdict[TopicPartition, list[int]](list)
+        for key, letters in by_partition.items():
+            ttl_ms = await self._ttl_if_ordered(group, key, deadline)
+            if ttl_ms is None:
+                in_place += letters
+                continue
+            dead = await self._still_dead(group, key, letters, deadline)
+            for at in range(0, len(dead), LETTERS):
+                page = {letter.offset: letter for letter in dead[at : at + LETTERS]}
+                records = await self._read_records(key, list(page), deadline)
+                runnable = await self._runnable_messages(records, ttl_ms, deadline)
+                if len(runnable) < len(records) and not reorders_keys:
+                    raise InvalidRequest(reason=_CANNOT_TAKE_TURN)
+                for record in records:
+                    (in_turn if record.offset in runnable else in_place).append(page[record.offset])
+                for message in runnable.values():
+                    messages[TopicPartition(message.topic, message.partition)].append(message.offset)
+        # A letter is discarded only once its message is reopened, so a failure in between loses nothing.
+        ranges = {key: ranges_of(offsets) for key, offsets in messages.items()}
+        await calls.change(connection, group, ranges, deadline, reopen=True, replaces_letters=True)
+        count = await calls.change_seen(
+            connection, group, in_turn, deadline, reopen=False, spares_redriven=True
+        )
+        return count + await calls.change_seen(connection, group, in_place, deadline, reopen=True)
+
+    async def _ttl_if_ordered(self, group: str, letters: TopicPartition, deadline: Deadline) -> float | None:
+        """Return the time to live of the queue that has these dead letters, or None if it has no order."""
+        source = letters.topic.removesuffix(DEAD_LETTERS)
+        if source == letters.topic or is_queue_of_app(source) or source not in self._connection.view.topics:
+            return None
+        ends = dict.fromkeys(self._partitions_of([source]), 0)
+        described = (await calls.describe(self._connection, group, ends, deadline)).values()
+        return next((it.ttl_ms or math.inf for it in described if it.ordered), None)
+
+    async def _still_dead(
+        self, group: str, key: TopicPartition, letters: Sequence[calls.Seen], deadline: Deadline
+    ) -> list[calls.Seen]:
+        offsets = {letter.offset: letter for letter in letters}
+        span = selections.Selection(["dead"], min(offsets), max(offsets) + 1, own_letters=True)
+        listed = await selections.list_selected(self._connection, group, {key: span}, deadline)
+        return [offsets[it.offset] for it in listed[key] if it.offset in offsets]
+
+    async def _runnable_messages(
+        self, letters: Sequence[Stored], ttl_ms: float, deadline: Deadline
+    ) -> dict[int, Stored]:
+        """Return the messages that are still in their topic and have not expired, by their letters' offsets."""
+        copies = {letter.offset: revived(letter) for letter in letters}
+        offsets = defaultdict[TopicPartition, set[int]](set)
+        for copy in copies.values():
+            offsets[TopicPartition(copy.topic, copy.partition)].add(copy.offset)
+        now_ms = 1000 * time.time()
+        stored = {
+            (*key, message.offset, message.key, message.value)
+            for key, of_partition in offsets.items()
+            for message in await self._read_records(key, sorted(of_partition), deadline)
+            if _expires_ms(message, ttl_ms) > now_ms
+        }
+        return {at: it for at, it in copies.items() if (*it[:3], it.key, it.value) in stored}
+
+
+_CANNOT_TAKE_TURN: Final = (
+    "nothing was redriven: the queue has an order, and some of these messages have expired or were deleted from"
+    " their topic, so they cannot take their keys' turns. Leave them out with `since`, or pass reorder_keys=True"
+    " (--reorder-keys) to let them run concurrently with newer messages of their keys"
+)
+
+
+def _expires_ms(message: Stored, ttl_ms: float) -> float:
+    own = message.headers.get(EXPIRES, b"")
+    return min(message.timestamp + ttl_ms, int(own) if own.isdigit() else math.inf)
