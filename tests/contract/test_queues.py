@@ -13,7 +13,7 @@ import pytest
 import millpond
 from millpond import embedded
 from millpond.admin import Admin
-from millpond.embedded.single_messages import SingleMessages
+from millpond.embedded.single_messages import Filter, SingleMessages
 from millpond.errors import ClientClosed, InvalidGroupName
 from tests.contract.differences import expected
 from tests.contract.forms import outcome, take
@@ -300,22 +300,24 @@ def test_all_messages_of_given_keys_are_selected(queue):
     assert counts(queue) == {"ready": 5, "dead": 1}
 
 
-def test_a_purge_of_dead_letters_spares_one_that_is_redriven_while_it_lists_them(queue, monkeypatch):
-    find, select, redriven = Admin._find_messages, SingleMessages._select, []
+def test_a_purge_of_dead_letters_spares_one_that_is_redriven_meanwhile(queue, monkeypatch):
+    find, select, redriven = Admin._selections, SingleMessages._select, []
 
     async def find_and_redrive(admin, *given):
+        monkeypatch.setattr(Admin, "_selections", find)
         found = await find(admin, *given)
         redriven.append(await admin.redrive(queue.topic, queue.group, keys=[b"b"]))
         return found
 
     def select_and_redrive(messages, *given):
+        monkeypatch.setattr(SingleMessages, "_select", select)
         found = select(messages, *given)
-        redriven.append(messages.redrive(queue.group, b"b", dry_run=False))
+        redriven.append(messages.redrive_all(queue.group, Filter(keys=frozenset([b"b"])), dry_run=False))
         return found
 
     fill(queue, b"a", b"b", b"c")
     reject(queue, 3)
-    monkeypatch.setattr(Admin, "_find_messages", find_and_redrive)
+    monkeypatch.setattr(Admin, "_selections", find_and_redrive)
     monkeypatch.setattr(SingleMessages, "_select", select_and_redrive)
     assert (queue.purge(state="dead"), redriven) == (2, [1])
     assert take(queue.worker()).key == b"b"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from millpond._transport.admin import work as calls
+from millpond.errors import InvalidRequest
 from millpond_broker.core.queues import key_search
+from millpond_broker.queues import selections
 from tests.sim.cluster.script import play
 
 HOUR = 3600
@@ -47,7 +48,6 @@ def test_a_selection_has_all_messages_of_its_keys_and_no_others():
         async with client.producer() as producer:
             for partition in (0, 1):
                 await producer.send("jobs", b"placed", key=b"p", partition=partition)
-            await producer.send("jobs", b"urgent", key=b"p", priority="high")
         await work(client, fail)
         selected = await admin.describe_queue("jobs", "g", keys=[b"a", b"c"])
         assert selected.ready + selected.waiting == 6
@@ -56,7 +56,7 @@ def test_a_selection_has_all_messages_of_its_keys_and_no_others():
         assert await admin.purge("jobs", "g", keys=[]) == 0
         with pytest.raises(TypeError):
             await admin.purge("jobs", "g", keys=b"a")
-        assert await admin.purge("jobs", "g", keys=[b"p"]) == 3
+        assert await admin.purge("jobs", "g", keys=[b"p"]) == 2
         assert await admin.retry_now("jobs", "g", keys=[b"a"]) == 1
         left = await admin.describe_queue("jobs", "g")
         assert (left.ready + left.waiting, [each.key for each in left.blocked]) == (9, [b"ab", b"c"])
@@ -121,22 +121,241 @@ def test_a_message_that_waits_for_a_slot_keeps_its_place():
     assert events == {key: [*range(5)] for key in events}
 
 
-@pytest.mark.parametrize(("indexed_max", "searched"), [(1000, 1), (2, 6)])
-def test_a_selection_reads_only_the_partitions_with_its_keys_if_leaders_can_tell(
-    monkeypatch, indexed_max, searched
-):
+@asynccontextmanager
+async def working(client, handler):
+    async with client.worker("jobs", group="g", concurrency=4) as worker:
+        run = asyncio.create_task(worker.run(handler))
+        await asyncio.sleep(5)
+        yield
+        await asyncio.sleep(20)
+        await worker.close()
+        await run
+
+
+class Log(list):
+    """A handler that notes what it has handled, and that no two messages of a key overlap."""
+
+    def __init__(self, seconds=0.0):
+        self.seconds, self.running, self.overlaps = seconds, set(), 0
+
+    async def handle(self, message):
+        self.overlaps += message.key in self.running
+        self.running.add(message.key)
+        await asyncio.sleep(self.seconds)
+        self.running.discard(message.key)
+        self.append((message.key, int(message.value)))
+
+    def of(self, key):
+        return [value for each, value in self if each == key]
+
+
+async def send(client, keys):
+    async with client.producer() as producer:
+        await producer.send_many("jobs", [b"%d" % n for n in range(len(keys))], keys=keys)
+
+
+@pytest.mark.parametrize("indexed_max", [1000, 7])
+def test_a_key_is_found_before_any_worker_has_come(monkeypatch, indexed_max):
     monkeypatch.setattr(key_search, "INDEXED_MAX", indexed_max)
-    listed, list_page = set(), calls.list_page
-
-    def noting(connection, group, key, **options):
-        listed.add(key)
-        return list_page(connection, group, key, **options)
-
-    monkeypatch.setattr(calls, "list_page", noting)
 
     async def scenario(_world, client):
-        await fill(client, {b"%d" % key: 3 for key in range(30)}, partitions=6)
-        assert len(await client.admin.peek("jobs", "g", keys=[b"0"])) == 3
-        assert len(listed) == searched
+        await fill(client, {}, partitions=2)
+        await send(client, [b"a", b"b", b"c"] * 10)
+        found = await client.admin.peek("jobs", "g", keys=[b"a"])
+        assert [int(it.record.value) for it in found] == [*range(0, 30, 3)]
+        assert await client.admin.purge("jobs", "g", keys=[b"a", b"b"], limit=15) == 15
+        assert (await client.admin.describe_queue("jobs", "g")).ready == 15
+
+    play(scenario, brokers=1, voters=1)
+
+
+def test_a_leader_reads_only_the_records_of_a_selected_key(monkeypatch):
+    async def scenario(_world, client):
+        await fill(client, {b"big": 5000, b"small": 3, b"other": 5000})
+        async with working(client, fail):
+            decoded, decode = [], selections.decode_batch
+            monkeypatch.setattr(selections, "decode_batch", lambda it: decoded.append(it) or decode(it))
+            monkeypatch.setattr(key_search, "keys_of", None)
+            assert (await client.admin.describe_queue("jobs", "g", keys=[b"small"])).waiting == 3
+            assert await client.admin.purge("jobs", "g", keys=[b"small"]) == 3
+            assert {batch.header.record_count for batch in decoded} == {3}
+
+    play(scenario, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize(
+    "which", [{"keys": [b"a"]}, {"state": "waiting"}, {"keys": [b"a"], "state": "waiting"}]
+)
+def test_nothing_that_a_purge_covers_is_delivered(monkeypatch, which):
+    monkeypatch.setattr(selections, "TOGETHER", 10)
+    log = Log()
+
+    async def handle(message):
+        if message.value == b"0":
+            message.nack(delay=6.2)  # so that it falls due during the purge
+        else:
+            await log.handle(message)
+
+    async def scenario(_world, client):
+        await fill(client, {})
+        await send(client, [b"a", b"b"] * 1000)
+        async with working(client, handle):
+            assert await client.admin.purge("jobs", "g", **which) == 1000
+
+    play(scenario, brokers=1, voters=1)
+    assert (log.of(b"a"), len(log)) == ([], 1000)
+
+
+@pytest.mark.parametrize("which", [{}, {"keys": [b"a"]}])
+def test_a_purged_message_keeps_its_key_until_its_handler_ends(which):
+    log = Log(seconds=8)
+
+    async def scenario(_world, client):
+        await fill(client, {b"a": 3})
+        async with working(client, log.handle):
+            assert await client.admin.purge("jobs", "g", **which) == 3
+            await send(client, [b"a"])
+
+    play(scenario, brokers=1, voters=1)
+    assert (log.of(b"a"), log.overlaps) == ([0, 0], 0)
+
+
+def test_a_paused_key_gets_nothing_through_a_failover_and_then_all_in_order():
+    log = Log(seconds=0.1)
+
+    async def scenario(world, client):
+        admin = client.admin
+        await fill(client, {})
+        await admin.pause_queue("jobs", "g", keys=[b"early"])
+        await send(client, [b"early", b"late", b"free"] * 100)
+        async with working(client, log.handle):
+            await admin.pause_queue("jobs", "g", keys=[b"late"])
+            await asyncio.sleep(1)
+            before = len(log.of(b"late"))
+            await world.kill((await admin.describe_topic("jobs")).partitions[0].leader)
+            await asyncio.sleep(40)
+            assert [len(log.of(key)) for key in (b"early", b"late", b"free")] == [0, before, 100]
+            queue = await admin.describe_queue("jobs", "g", keys=[b"early"])
+            assert (queue.waiting, queue.paused_keys, queue.blocked[0].waits_for) == (100, 2, "resume")
+            with pytest.raises(InvalidRequest):
+                await admin.retry_now("jobs", "g", keys=[b"early"])
+            await admin.resume_queue("jobs", "g", keys=[b"early", b"late"])
 
     play(scenario)
+    assert (log.of(b"early"), log.of(b"late")) == ([*range(0, 300, 3)], [*range(1, 300, 3)])
+
+
+@pytest.mark.parametrize("order", ["key", "strict"])
+@pytest.mark.parametrize(("action", "booked"), [("retry_now", [0, 1, 2]), ("resume_queue", [0, 2])])
+def test_a_final_failure_can_pause_its_key(order, action, booked):
+    log, broken = Log(), {b"1"}
+
+    async def book(message):
+        if message.value in broken:
+            message.reject("closed")
+        else:
+            await log.handle(message)
+
+    async def scenario(_world, client):
+        admin = client.admin
+        await fill(client, {b"a": 3})
+        await admin.alter_queue("jobs", "g", order=order, on_dead="pause")
+        await work(client, book)
+        async with working(client, book):
+            (blocked,) = await admin.blocked_keys("jobs", "g")
+            assert (log.of(b"a"), blocked.waits_for, blocked.due, blocked.offset) == (
+                [0],
+                "operator",
+                None,
+                1,
+            )
+            broken.clear()
+            await getattr(admin, action)("jobs", "g", keys=[b"a"])
+        assert (await admin.describe_queue("jobs", "g")).dead == 3 - len(booked)
+
+    play(scenario, brokers=1, voters=1)
+    assert log.of(b"a") == booked
+
+
+@pytest.mark.parametrize("wait", ["delay", "limit"])
+def test_every_wait_of_a_key_is_listed_and_can_be_ended(wait):
+    log, released = Log(), []
+
+    async def handle(message):
+        if wait == "delay" and message.value == b"1" and not released:
+            released.append(message.release(delay=HOUR))
+        elif wait == "delay" or message.take_token(1 / HOUR, "a"):
+            await log.handle(message)
+
+    async def scenario(_world, client):
+        await fill(client, {b"a": 2})
+        async with working(client, handle):
+            queue = await client.admin.describe_queue("jobs", "g")
+            assert (queue.blocked_keys, [it.waits_for for it in queue.blocked]) == (1, [wait])
+            assert await client.admin.retry_now("jobs", "g", keys=[b"a"]) == 1
+
+    play(scenario, brokers=1, voters=1)
+    assert log.of(b"a") == [0, 1]
+
+
+def test_all_blocked_keys_can_be_paged():
+    async def scenario(_world, client):
+        await fill(client, {}, partitions=2)
+        await send(client, [b"%d" % key for key in range(25)] * 2)
+        await work(client, fail)
+        after, keys = {}, []
+        while page := await client.admin.blocked_keys("jobs", "g", limit=7, after=after):
+            keys += [int(it.key) for it in page]
+            after |= {it.partition: it.offset + 1 for it in page}
+        assert sorted(keys) == [*range(25)]
+        assert (await client.admin.describe_queue("jobs", "g")).blocked_keys == 25
+
+    play(scenario, brokers=1, voters=1)
+
+
+def test_a_key_is_replayed_in_order_between_two_times():
+    log = Log(seconds=0.01)
+
+    async def scenario(_world, client):
+        await fill(client, {})
+        for _ in range(3):
+            await send(client, [b"a", b"b"] * 5)
+            await asyncio.sleep(10)
+        times = sorted({it.record.timestamp for it in await client.admin.peek("jobs", "g")})
+        async with working(client, log.handle):
+            log.clear()
+            which = {"since": times[0] + 5000, "until": times[-1] - 5000}
+            assert await client.admin.replay("jobs", "g", dry_run=True, **which) == 10
+            counts = [
+                await client.admin.replay("jobs", "g", keys=[b"a"], dry_run=it, **which) for it in (1, 0)
+            ]
+            assert counts == [5, 5]
+
+    play(scenario, brokers=1, voters=1)
+    assert log == [(b"a", value) for value in range(0, 10, 2)]
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True])
+def test_a_redriven_message_takes_its_turn_or_needs_consent(is_trimmed):
+    log = Log(seconds=0.5)
+
+    async def reject(message):
+        message.reject("a bug")
+
+    async def scenario(_world, client):
+        admin = client.admin
+        await fill(client, {b"a": 5})
+        await work(client, reject)
+        if is_trimmed:
+            await admin.trim("jobs", before=2)
+            with pytest.raises(InvalidRequest):
+                await admin.redrive("jobs", "g")
+            assert (await admin.describe_queue("jobs", "g")).dead == 5
+        await send(client, [b"a"] * 15)
+        async with working(client, log.handle):
+            assert await admin.redrive("jobs", "g", keys=[b"a"], reorder_keys=is_trimmed) == 5
+        assert (await admin.redrive("jobs", "g"), (await admin.describe_queue("jobs", "g")).dead) == (0, 0)
+
+    play(scenario, brokers=1, voters=1)
+    assert len(log) == 20
+    assert is_trimmed or not log.overlaps

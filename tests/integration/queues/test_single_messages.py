@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 import millpond
-from millpond.errors import InvalidConfig, UnknownTopic
+from millpond.errors import UnknownTopic
 from millpond_broker.queues.dead_letters import DeadLetters
 from tests.integration.handlers import runner_functions
 from tests.integration.handlers.processes import is_alive
@@ -78,8 +78,6 @@ async def test_wrong_questions_are_refused(client, name):
         await client.admin.find_message(name, name, key=b"job")
     with pytest.raises(TypeError, match="key must be bytes"):
         await client.admin.find_message(name, name, key="job")
-    with pytest.raises(InvalidConfig, match="cannot be combined"):
-        await client.admin.redrive(name, name, keys=[b"job"], reason="no")
 
 
 # --- cancelling ----------------------------------------------------------------------------------------

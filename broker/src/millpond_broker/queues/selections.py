@@ -93,6 +93,7 @@ class Selections:
         partition: Partition,
         selection: Selection,
         list_page: ListPage,
+        *,
         action: Action,
         limit: int,
     ) -> int:
@@ -221,7 +222,7 @@ class _Search:
                 yield [listed.offset for listed in page]
 
     async def _offsets_of_keys(self) -> list[int]:
-        """An ordered queue knows the keys of its unsettled records, up to some offset. The index has others."""
+        """An ordered queue knows the keys of its unsettled records, up to some offset."""
         table, keys, (start, end) = self.table, self.selection.keys, self.selection.offsets
         end = min(end, table.high_watermark)
         known: Iterable[int] = ()

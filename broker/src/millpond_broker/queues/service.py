@@ -278,7 +278,7 @@ class WorkQueues:
         start, end = selection.offsets
         selection = selection._replace(offsets=Range(start, partition.resumed_at(end, leader_epoch)))
         return await self._selections.change(
-            queue.group, partition, selection, self._lister(queue), action, limit
+            queue.group, partition, selection, self._lister(queue), action=action, limit=limit
         )
 
     def _lister(self, queue: Queue, limit: int = 0) -> ListPage:
@@ -325,7 +325,7 @@ class WorkQueues:
 
         `spares_redriven`: do not settle dead letters that are being redriven. `leader_epoch`: the epoch in
         which the caller has seen the messages. Messages that the log has lost since are skipped.
-        `replaces_letters`: the caller will discard the dead letters of `reopen`, so none of these may be missed.
+        `replaces_letters`: the caller will discard the dead letters of `reopen`, so none may be missed.
         """
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")

@@ -93,14 +93,6 @@ class QueueReruns(QueueContents):
                     raise InvalidRequest(reason=f"nothing was retried, since {why}")
         return retried
 
-    async def _skip_failed(self, topic: str, group: str, keys: Iterable[bytes], timeout: float) -> None:
-        """Let the messages of these keys die that have failed for good and have kept their place (rule Q26)."""
-        wanted = self._make_filter(
-            group, None, None, None, keys=keys, limit=None, timeout=timeout, changes=True
-        )
-        selected = await self._selections(topic, ("waiting",), wanted._replace(only_blocking=True))
-        await change_selected(self._connection, group, selected, "skip", wanted.deadline)
-
     async def replay(
         self,
         topic: str,

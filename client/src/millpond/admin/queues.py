@@ -16,6 +16,7 @@ from millpond._core.admin.queue_settings import QueueChanges as QueueChanges  # 
 from millpond._core.admin.queue_settings import QueueSettings as QueueSettings  # noqa: PLC0414 - as above
 from millpond._core.admin.queue_settings import encode_settings, parse_settings
 from millpond._transport.admin import queues as calls
+from millpond._transport.admin.selections import skip_failed
 from millpond._transport.connection.connection import Connection
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
 from millpond.wire.durations import Backoff as Backoff  # noqa: PLC0414 - programs import it from here
@@ -239,7 +240,7 @@ class QueueAdmin:
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
             keys: Resume only these keys. A key that is not paused is ignored, and an empty list resumes
-                nothing.
+                nothing. With `on_dead="pause"`, a key's failed message becomes a dead letter.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
@@ -254,6 +255,7 @@ class QueueAdmin:
             return
         keys = _key_list(keys)
         await calls.change_paused_keys(self._connection, topic, group, keys, deadline, pause=False)
+        await skip_failed(self._connection, topic, group, keys, deadline)
 
     async def paused_keys(
         self,

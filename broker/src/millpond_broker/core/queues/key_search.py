@@ -3,7 +3,7 @@
 The index is one array of key hashes by offset. Searching a million of them takes a few milliseconds, and
 needs no hash table that would have to be kept up to date while nobody asks.
 
-`queues/single_messages.py`, `queues/selections.py` and the SDK's `embedded/single_messages.py` run the searches.
+`single_messages` and `selections` in `queues/`, and the SDK's embedded queue, run the searches.
 """
 
 from __future__ import annotations

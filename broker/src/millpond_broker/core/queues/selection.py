@@ -61,6 +61,8 @@ class Selection(NamedTuple):
 
 
 class Selected(NamedTuple):
+    """A message and its state."""
+
     state: State
     listed: Listed
     is_limited: bool = False

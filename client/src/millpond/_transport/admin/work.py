@@ -74,8 +74,8 @@ class Listed(NamedTuple):
 
 def listed_of(message: pb.ListedWork) -> Listed:
     waits: dict[Wait, object] = {
-        "resume": message.paused,
         "operator": message.awaits_operator,
+        "resume": message.paused,
         "retry" if message.failures else "delay": message.due_ms,
         "limit": message.limited,
     }

@@ -125,8 +125,8 @@ class QueueDescription(AsDict):
     brokers are still reading the backlog. The counts are final when this is 0.
     """
     blocked: tuple[BlockedKey, ...] = ()
-    """In an ordered queue, the first ten keys that `blocked_keys` lists. With `keys`, it includes those that are
-    paused and have messages. Empty if the caller may not read the topic.
+    """In an ordered queue, the first ten keys that `blocked_keys` lists. With `keys`, it includes those that
+    are paused and have messages. Empty if the caller may not read the topic.
     """
     blocked_keys: int = 0
     """The number of blocked keys."""

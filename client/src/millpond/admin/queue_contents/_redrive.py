@@ -81,7 +81,7 @@ class QueueRedrive(QueueSearch):
     async def _runnable_messages(
         self, letters: Sequence[Stored], ttl_ms: float, deadline: Deadline
     ) -> dict[int, Stored]:
-        """Return the messages that are still in their topic and have not expired, by their letters' offsets."""
+        """Return the messages that are still stored and have not expired, by their letters' offsets."""
         copies = {letter.offset: revived(letter) for letter in letters}
         offsets = defaultdict[TopicPartition, set[int]](set)
         for copy in copies.values():
@@ -97,9 +97,9 @@ class QueueRedrive(QueueSearch):
 
 
 _CANNOT_TAKE_TURN: Final = (
-    "nothing was redriven: the queue has an order, and some of these messages have expired or were deleted from"
-    " their topic, so they cannot take their keys' turns. Leave them out with `since`, or pass reorder_keys=True"
-    " (--reorder-keys) to let them run concurrently with newer messages of their keys"
+    "nothing was redriven: the queue has an order, and some of these messages have expired or were deleted "
+    "from their topic, so they cannot take their keys' turns. Leave them out with `since`, or pass "
+    "reorder_keys=True (--reorder-keys) to let them run concurrently with newer messages of their keys"
 )
 
 

@@ -182,7 +182,7 @@ class InOrder(Deferring):
         self._go_on(line)
 
     def _go_on(self, line: Line) -> None:
-        """Offer a line's next records, or defer them all if the key is paused or the first is not due soon."""
+        """Offer a line's next records, or defer them all if it is paused or not due soon."""
         if not line.free:
             return
         if line.key in self._paused:
