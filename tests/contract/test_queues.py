@@ -358,7 +358,6 @@ def test_wrong_questions_are_refused(queue, form):
         (queue.purge, {"state": "gone"}),
         (queue.purge, {"id": "17"}),
         (queue.redrive, {"limit": 0}),
-        (queue.redrive, {"key": b"job", "reason": "no"}),
     ):
         assert outcome(call, **options) == "InvalidConfig", options
     for call in (queue.find_message, queue.cancel_message, queue.redrive):

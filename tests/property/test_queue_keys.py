@@ -1,4 +1,4 @@
-"""Operators select the messages of given keys, on whole simulated brokers."""
+"""Operators select the messages of given keys, on whole simulated brokers (rules Q25, Q26 and Q27)."""
 
 from __future__ import annotations
 
@@ -232,7 +232,7 @@ def test_a_paused_key_gets_nothing_through_a_failover_and_then_all_in_order():
             await admin.pause_queue("jobs", "g", keys=[b"late"])
             await asyncio.sleep(1)
             before = len(log.of(b"late"))
-            await world.kill((await admin.describe_topic("jobs")).partitions[0].leader)
+            world.hosts[(await admin.describe_topic("jobs")).partitions[0].leader].kill()
             await asyncio.sleep(40)
             assert [len(log.of(key)) for key in (b"early", b"late", b"free")] == [0, before, 100]
             queue = await admin.describe_queue("jobs", "g", keys=[b"early"])
@@ -347,7 +347,7 @@ def test_a_redriven_message_takes_its_turn_or_needs_consent(is_trimmed):
         await fill(client, {b"a": 5})
         await work(client, reject)
         if is_trimmed:
-            await admin.trim("jobs", before=2)
+            await admin.trim_topic("jobs", before=2, partition=0)
             with pytest.raises(InvalidRequest):
                 await admin.redrive("jobs", "g")
             assert (await admin.describe_queue("jobs", "g")).dead == 5

@@ -146,7 +146,7 @@ class Selections:
         self, group: str, partition: Partition, table: LeaseTable, selection: Selection, list_page: ListPage
     ) -> _Search:
         indexes = self._indexes.setdefault(partition.leading()[1], {})
-        index = indexes[group] = indexes.pop(group, None) or _Index()
+        index = indexes[group] = indexes.pop(group, _Index())
         if len(indexes) > SEARCHES_MAX:
             del indexes[next(iter(indexes))]
         return _Search(table, PacedLog(partition), index, selection, list_page, self._clock.now_ms())

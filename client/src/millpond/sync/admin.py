@@ -542,6 +542,7 @@ class Admin:
         InvalidConfig: `after` is not a cursor of this scan, or `state`, `id` or `each` is invalid.
     """
     blocked_keys = _as_blocking(asyncio_admin.Admin.blocked_keys)
+    """List."""
     change_messages = _as_blocking(asyncio_admin.Admin.change_messages)
     """Redrive or purge messages that a scan has found.
 

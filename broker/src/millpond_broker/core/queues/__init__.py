@@ -58,5 +58,5 @@ Some arrows are left out. Retention and administrators settle messages in other 
 settles the new messages that it rejects. A message that is cancelled (`cancelling`) is settled at once if
 nobody can hold it, and otherwise where it would next wait or die.
 
-The rules Q0 to Q24 are in docs/internals/protocol/queues.md.
+The rules Q0 to Q27 are in docs/internals/protocol/queues.md.
 """

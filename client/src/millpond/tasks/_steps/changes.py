@@ -106,7 +106,8 @@ class Snapshot:
         if change.lost or type(method) is not MethodType or node.value is not method.__self__:
             return True
         lost = {json.decode(key.value) for key, it in zip(change.keys, change.parts, strict=False) if it.lost}
-        return not lost <= only_assigned(type(node.value), method.__func__)
+        kind: type = type(node.value)
+        return not lost <= only_assigned(kind, method.__func__)
 
     def _count_new(self, to_visit: list[Any]) -> None:
         self._new.clear()

@@ -97,7 +97,7 @@ class InOrder(Deferring):
         self._paused = keys
         for key in before.keys() - keys.keys():
             self._want(key)
-        for key in self._wanted[ORDER].keys() & keys.keys():
+        for key in [key for key in self._wanted[ORDER] if key in keys]:
             del self._wanted[ORDER][key]
         lines = [line for key, line in self._lines.by_key.items() if key in keys and key not in before]
         for line in lines:
