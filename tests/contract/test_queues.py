@@ -360,5 +360,5 @@ def test_wrong_questions_are_refused(queue, form):
         (queue.redrive, {"limit": 0}),
     ):
         assert outcome(call, **options) == "InvalidConfig", options
-    for call in (queue.find_message, queue.cancel_message, queue.redrive):
+    for call in (queue.find_message, queue.cancel_message):
         assert outcome(call, key="text") == "TypeError"

@@ -531,6 +531,7 @@ class Admin:
         id: Scan only where the message with this ID can be. That includes the dead-letter topics, so the
             result may contain other dead letters too. The ID of a dead letter's own record, such as
             `emails.dlq-0-3`, narrows the scan to that record.
+        keys: Only messages with one of these keys.
         oldest_first: Return dead letters oldest first too, so that a redrive by pages keeps their order.
         after: The cursor from the previous page's `Scan.rest`. `None` starts a new scan.
         each: Maximum messages per partition in one page.
@@ -542,7 +543,22 @@ class Admin:
         InvalidConfig: `after` is not a cursor of this scan, or `state`, `id` or `each` is invalid.
     """
     blocked_keys = _as_blocking(asyncio_admin.Admin.blocked_keys)
-    """List."""
+    """List the blocked keys of an ordered queue, starting with the one whose first message is oldest.
+
+    `paused_keys` lists the keys that `pause_queue` has paused.
+
+    Args:
+        topic: The name of the queue's topic.
+        group: The name of the queue's worker group.
+        limit: The maximum number of keys to return.
+        after: The offset to start at in each partition. To get the next page, pass the offset after the
+            last one returned from each.
+        timeout: Seconds to wait. `None` uses the client's timeout.
+
+    Raises:
+        UnknownTopic: The topic does not exist.
+        UnknownGroup: The topic has no queue for this group.
+    """
     change_messages = _as_blocking(asyncio_admin.Admin.change_messages)
     """Redrive or purge messages that a scan has found.
 
@@ -554,6 +570,7 @@ class Admin:
         records: The `record` of each message, as the scan returned it.
         action: `"redrive"` to redeliver the messages, or `"purge"` to discard them.
         spare_redriven: When purging, skip dead letters that have been redriven since the scan.
+        reorder_keys: When redriving, as in `redrive`.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Returns:
@@ -892,7 +909,7 @@ class Admin:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
         keys: Resume only these keys. A key that is not paused is ignored, and an empty list resumes
-            nothing.
+            nothing. With `on_dead="pause"`, a key's failed message becomes a dead letter.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:
@@ -943,8 +960,8 @@ class Admin:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
         priority: Count only messages of this priority. `None` counts all priorities.
-        keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons` and `blocked` to
-            the present messages with these keys. The call then reads the backlog of their partitions.
+        keys: Restrict `ready`, `leased`, `waiting`, `dead`, `oldest_seconds`, `reasons`, `blocked` and
+            `blocked_keys` to the present messages with these keys.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:
@@ -1105,8 +1122,10 @@ class Admin:
     retry_now = _as_blocking(asyncio_admin.Admin.retry_now)
     """Retry a queue's failed messages immediately, skipping the rest of their retry delay.
 
-    This covers all priorities. The attempt counts as one of a message's retries. Delayed messages that
-    have never failed keep waiting.
+    This covers all priorities. The attempt counts as one of a message's retries.
+
+    In an ordered queue, and with `keys` or `id`, it also ends the delay of a message that was released.
+    In an ordered queue it ends the wait for a token too.
 
     Args:
         topic: The name of the queue's topic.
@@ -1125,6 +1144,7 @@ class Admin:
     Raises:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
+        InvalidRequest: Nothing was retried, since a key is paused or waits for a slot.
         OperationTimeout: The call did not finish in time. Repeat it for the remaining messages.
     """
     replay = _as_blocking(asyncio_admin.Admin.replay)
@@ -1144,6 +1164,9 @@ class Admin:
         group: The name of the queue's worker group.
         since: Start from the first message sent at or after this time: a timezone-aware `datetime`, or
             milliseconds since the Unix epoch.
+        until: Stop before the first message sent at or after this time.
+        keys: Only messages with one of these keys. In an ordered queue they run in their order, before
+            their keys' unfinished messages.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait, not counting the time spent reading the messages. `None` uses the
             client's timeout.
@@ -1154,6 +1177,7 @@ class Admin:
     Raises:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
+        InvalidConfig: `until` is before `since`.
         InvalidRequest: The queue is a task queue, which cannot be replayed.
         OperationTimeout: A timeout or failover interrupted the replay. The error names the partitions
             whose outcome is unknown. Repeating the call can run messages twice.
@@ -1163,7 +1187,8 @@ class Admin:
 
     Without filters, all of the queue's dead letters are redriven. Nothing is copied, and other groups do
     not receive them. A message that fails permanently again becomes a dead letter again. In an
-    ordered queue, a key's redriven messages run one at a time, in the order in which they failed.
+    ordered queue, a redriven message takes its key's turn, before the key's newer messages. If the call
+    fails there, repeating it can run a message twice.
 
     Args:
         topic: The name of the queue's topic.
@@ -1174,8 +1199,10 @@ class Admin:
         keys: Only messages with one of these keys.
         limit: The maximum number of messages to redrive. `None` means no limit.
         id: Only the message with this ID, such as `emails-0-17`.
-        key: Redrive only the message that `find_message` returns for this key, without reading the other
-            dead letters. Cannot be combined with another filter.
+        before: Only messages before these offsets, such as those that a dry run has counted. Other
+            partitions are left out.
+        reorder_keys: In an ordered queue, also redrive the messages that have expired or that retention
+            has deleted from their topic. They run concurrently with newer messages of their keys.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -1185,13 +1212,14 @@ class Admin:
     Raises:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
-        InvalidConfig: `key` is combined with another filter, `id` is not a message ID, or `limit` is
-            below 1.
+        InvalidConfig: `id` is not a message ID, or `limit` is below 1.
+        InvalidRequest: Some messages need `reorder_keys`. Nothing was redriven.
     """
     purge = _as_blocking(asyncio_admin.Admin.purge)
     """Discard a queue's messages by settling them unprocessed.
 
-    Other groups still receive the messages.
+    The purge takes effect at one instant in each partition, so none of its messages is delivered
+    afterwards. Handlers that are running finish. Other groups still receive the messages.
 
     Args:
         topic: The name of the queue's topic.
@@ -1203,6 +1231,8 @@ class Admin:
         keys: Only messages with one of these keys.
         limit: The maximum number of messages to purge. `None` means no limit.
         id: Only the message with this ID, such as `emails-0-17`.
+        before: Only messages before these offsets, such as those that a dry run has counted. Other
+            partitions are left out.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
