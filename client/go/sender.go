@@ -397,7 +397,7 @@ func (p *Producer) split(partition *outPartition, b *outBatch, err *Error) bool 
 	}
 	isBad, most := positionsIn(err.Facts["positions"], b.count), (b.count+1)/2
 	switch depth := int(err.number("depth")); {
-	case err.Code == ErrInvalidRecord && slices.Contains(isBad, true):
+	case (err.Code == ErrInvalidRecord || err.Code == ErrQueueFull) && slices.Contains(isBad, true):
 		most = b.count
 	case err.Code == ErrQueueFull && b.count > depth/2:
 		most = max(1, depth/2)

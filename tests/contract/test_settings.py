@@ -23,6 +23,7 @@ SAMPLES = {
     "ttl": 3600.0,
     "depth": 7,
     "order": "none",
+    "depth_per_key": None,
     "on_dead": "skip",
     "fair": "header:tenant",
     "filter": "header:type = order",

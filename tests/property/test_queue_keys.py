@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from millpond.errors import InvalidRequest
+from millpond.errors import InvalidConfig, InvalidRequest, QueueFull
 from millpond_broker.core.queues import key_search
 from millpond_broker.queues import selections
 from tests.sim.cluster.script import play
@@ -359,3 +359,32 @@ def test_a_redriven_message_takes_its_turn_or_needs_consent(is_trimmed):
     play(scenario, brokers=1, voters=1)
     assert len(log) == 20
     assert is_trimmed or not log.overlaps
+
+
+@pytest.mark.parametrize("has_workers", [False, True])
+def test_a_full_key_rejects_only_its_own_messages(has_workers):
+    async def send_mixed(client):
+        async with client.producer() as producer:
+            keys = [b"down", b"up"] * 4
+            sends = (producer.send("jobs", b"0", key=key) for key in keys)
+            results = await asyncio.gather(*sends, return_exceptions=True)
+        return [key for key, result in zip(keys, results, strict=True) if isinstance(result, QueueFull)]
+
+    async def handle(message):
+        if message.key == b"down":
+            message.nack()
+
+    async def scenario(_world, client):
+        await fill(client, {})
+        await client.admin.alter_queue("jobs", "g", depth_per_key=6)
+        assert await send_mixed(client) == []
+        if has_workers:
+            await work(client, handle)
+        else:
+            await client.admin.purge("jobs", "g", keys=[b"up"])
+            await asyncio.sleep(5)
+        assert await send_mixed(client) == [b"down"] * 2
+        with pytest.raises(InvalidConfig):
+            await client.admin.alter_queue("jobs", "g", order="none")
+
+    play(scenario, brokers=1, voters=1)

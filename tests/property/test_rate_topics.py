@@ -217,7 +217,7 @@ async def lease(client, queue):
     assert not await peeked(client, ["leased"])
 
 
-@row("paused_keys on_dead")
+@row("paused_keys on_dead depth_per_key")
 async def keys_cannot_be_paused(client, queue):
     with pytest.raises(InvalidRequest):
         await client.admin.pause_queue(*queue, keys=[b"normal ready"])

@@ -38,6 +38,7 @@ async def test_a_queue_is_there_once_its_first_worker_has_come(client: Client, m
         "fair": None,
         "filter": None,
         "give_up_after": None,
+        "depth_per_key": None,
         "on_dead": "skip",
         "paused_keys": 0,
     }

@@ -175,7 +175,7 @@ class AdminCaller(Program):
         left = [each.record.offset for each in await client.admin.peek(TOPIC, name)]
         _check("whether a purged message is listed", ack.offset in left, False)
         queue = TOPIC, f"{name}-ordered"
-        await client.admin.alter_queue(*queue, order="key", on_dead="pause")
+        await client.admin.alter_queue(*queue, order="key", on_dead="pause", depth_per_key=1_000_000)
         await client.admin.pause_queue(*queue, keys=[b"acme"])
         _check("the paused keys", await client.admin.paused_keys(*queue), [b"acme"])
 

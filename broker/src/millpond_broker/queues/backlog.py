@@ -19,18 +19,21 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import starmap
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import MillpondError, QueueFull
+from millpond.wire.errors import BrokerNotReady, MillpondError, QueueFull
 from millpond.wire.filters import parse_filter
+from millpond.wire.positions import positions_text
 from millpond.wire.ranges import OffsetSet
-from millpond.wire.records.batch import Batch
+from millpond.wire.records.batch import Batch, parse_batch
 from millpond.wire.records.header import parse_header
 from millpond.wire.uptime import DAY_MS
 from millpond_broker.core.cluster.health_problems import HealthProblemKind, first_names
 from millpond_broker.core.metadata.commands import SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.dead_letter_retention import retention_extension
+from millpond_broker.core.queues.key_depths import KeyDepths
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.pending_dead_letters import RETENTION_MS
 from millpond_broker.core.queues.settings import (
@@ -82,16 +85,21 @@ class _CachedState(NamedTuple):
     """Whether it was read on a standby, whose promotion installs another state."""
 
 
+POSITIONS_CHARACTERS_MAX: Final = 2000
+"""The longest list of rejected records in an error."""
+
+
 class _DepthLimit(NamedTuple):
     """The depth limit of one queue."""
 
     group: str
-    depth: int
+    depth: int | None
     parts: tuple[Partition, ...]
     """The queue's partitions on this broker, in all priorities, whether they are led here or not."""
     partitions: int
     """The number of partitions of the whole queue."""
     filter: str
+    per_key: int | None
 
 
 class Backlogs:
@@ -114,6 +122,8 @@ class Backlogs:
         """The groups, with their topic ids, that `run` is to mark as abandoned."""
         self._is_missing = asyncio.Event()
         """Set when a state is requested that has never been read."""
+        self._key_depths = WeakKeyDictionary[object, dict[tuple[str, int], KeyDepths]]()
+        """By leadership, and by each queue's group and `since`."""
         self._limits: dict[bytes, list[_DepthLimit]] = {}
         """The depth limits, by topic id."""
         self._limits_in: object = None
@@ -441,6 +451,10 @@ class Backlogs:
         a delegated transaction (rule 26).
         """
         for limit in self._limits_of(partition.topic_id):
+            if limit.per_key is not None:
+                self._check_keys(partition, batch, first_epoch, limit.group, limit.per_key)
+            if limit.depth is None:
+                continue
             led = [part for part in limit.parts if part.leader is not None and part.log is not None]
             share = -(-limit.depth * len(led) // limit.partitions)  # rounded up
             room = share - sum(self._count_unsettled(limit.group, part) for part in led)
@@ -454,6 +468,24 @@ class Backlogs:
                 continue
             topic = partition.name.topic
             raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
+
+    def _check_keys(
+        self, partition: Partition, batch: bytes, first_epoch: int | None, group: str, depth: int
+    ) -> None:
+        log, leader = partition.leading()
+        table = self.state(group, partition)
+        if table is None:
+            raise BrokerNotReady(reason="the backlog of the queue's keys is being loaded")
+        parsed = parse_batch(batch)
+        if log.producers.check(parsed.header, first_epoch) is not None:
+            return  # a retry of a batch that is in the log already
+        depths = self._key_depths.setdefault(leader, {}).setdefault(
+            (group, table.settings.since), KeyDepths()
+        )
+        if excess := depths.excess(table, parsed, log.log_end, depth):
+            positions = positions_text(excess, POSITIONS_CHARACTERS_MAX)
+            topic = partition.name.topic
+            raise QueueFull(topic=topic, group=group, depth=depth, room=excess[0], positions=positions)
 
     def has_depth(self, topic_id: bytes) -> bool:
         """Whether a queue of the topic limits its backlog."""
@@ -472,7 +504,7 @@ class Backlogs:
         limited = {
             topic_id
             for topic_id, topic in image.topics.items()
-            if any(settings.depth for settings in topic.queues.values())
+            if any(settings.depth or settings.depth_per_key for settings in topic.queues.values())
         }
         if not limited:
             return limits_by_topic
@@ -487,9 +519,9 @@ class Backlogs:
             parts = tuple(part for part in self._partitions if part.topic_id in topic_ids)
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [
-                _DepthLimit(group, settings.depth, parts, partitions, settings.filter)
+                _DepthLimit(group, settings.depth, parts, partitions, settings.filter, settings.depth_per_key)
                 for group, settings in image.topics[main_id].queues.items()
-                if settings.depth is not None
+                if settings.depth or settings.depth_per_key
             ]
             limits_by_topic |= dict.fromkeys(topic_ids, limits)
         return limits_by_topic

@@ -295,6 +295,10 @@ def _check_order(image: MetadataImage, request: admin_pb2.AlterQueueRequest) -> 
         return
     if topic.config.restoring or not image.role.is_primary:
         return
+    if "depth_per_key" in request.set:
+        raise InvalidConfig(
+            key="depth_per_key", reason="does not apply to a task queue, whose keys are job IDs"
+        )
     if request.set.get("on_dead") == "pause":
         raise InvalidConfig(
             key="on_dead", reason='does not apply to a task queue; give the task on_failed="pause"'

@@ -809,6 +809,7 @@ class Admin:
         lease: Seconds that a worker can be unresponsive before its messages are redelivered.
         ttl: Seconds after which a message expires and is settled without being delivered.
         depth: The number of unsettled messages at which sends to the topic raise `QueueFull`.
+        depth_per_key: The same limit for each key. Requires `order="key"`.
         dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
         order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
             order.
@@ -849,6 +850,7 @@ class Admin:
         lease: Seconds that a worker can be unresponsive before its messages are redelivered.
         ttl: Seconds after which a message expires and is settled without being delivered.
         depth: The number of unsettled messages at which sends to the topic raise `QueueFull`.
+        depth_per_key: The same limit for each key. Requires `order="key"`.
         dead_letter: Whether to keep permanently failed messages as dead letters, or drop them.
         order: `"key"` processes messages in order per key, `"strict"` per partition, and `"none"` in any
             order.

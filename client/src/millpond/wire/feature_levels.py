@@ -13,4 +13,4 @@ FEATURE_LEVEL: Final = 28
 PREVIOUS_LEVEL: Final = 27
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
 PAUSED_KEYS_LEVEL: Final = 28
-"""A queue can have paused keys, and the setting `on_dead`."""
+"""A queue can have paused keys, and the settings `on_dead` and `depth_per_key`."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Final
 
 from millpond.wire.filters import parse_filter
@@ -247,6 +247,13 @@ class AvailableRecords:
         """The offset before which `offsets_of` has all unsettled records of a key."""
         foreign = self._progress.deferred.first_rows_of_kinds((TIME, TURN, SLOT), 1)
         return min(self.next_offset, self._placement.first_of_unknown_key(), *(row.offset for row in foreign))
+
+    def count_of(self, key: int) -> int:
+        """Count the records that `offsets_of` would return, without those whose outcome is being stored."""
+        is_unstored = self._changes.is_unstored
+        line = self._placement.line_of(key)
+        settling = sum(1 for _ in takewhile(is_unstored, line)) if self._changes.settling else 0
+        return len(line) - settling + self._progress.deferred.count_of(key)
 
     def offsets_of(self, key: int) -> list[int]:
         """Return the open and the deferred records that an order has placed under an `order_key`."""

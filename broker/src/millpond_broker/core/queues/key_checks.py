@@ -30,7 +30,7 @@ def check_pause(topic: str, group: str, settings: QueueSettings, keys: Sequence[
 
 
 def check_order(settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str]) -> None:
-    """Raise InvalidConfig if a change would leave paused keys, or `on_dead`, without the order they need."""
+    """Raise InvalidConfig if a change would leave a setting for keys without the order that it needs."""
     order = put.get("order", DEFAULTS.order if "order" in unset else settings.order)
     on_dead = put.get("on_dead", DEFAULTS.on_dead if "on_dead" in unset else settings.on_dead)
     if settings.paused_keys and order != "key" and order in ORDERS:
@@ -38,6 +38,12 @@ def check_order(settings: QueueSettings, put: Mapping[str, str], unset: Sequence
             key="order",
             reason=f"cannot change while keys are paused ({len(settings.paused_keys)})."
             " `millpond queue keys --paused` lists them, and `millpond queue resume --key` resumes them",
+        )
+    has_depth = "depth_per_key" in put or (settings.depth_per_key and "depth_per_key" not in unset)
+    if has_depth and order != "key":
+        raise InvalidConfig(
+            key="depth_per_key" if "depth_per_key" in put else "order",
+            reason="depth_per_key needs order=key; change both settings together",
         )
     if on_dead == "pause" and order == "none":
         raise InvalidConfig(

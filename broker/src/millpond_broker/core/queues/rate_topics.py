@@ -17,7 +17,7 @@ from millpond_broker.core.queues.dead_letter_retention import SETTINGS as RETENT
 from millpond_broker.core.queues.settings import QueueSettings, changed, new_settings, to_pairs
 
 WEBHOOK_KEYS: Final = frozenset(("webhook", "webhook_secret"))
-_NOT_COPIED: Final = frozenset(("seen", "since", "abandoned", "order", "on_dead"))  # tasks have no order
+_NOT_COPIED: Final = frozenset(("seen", "since", "abandoned", "order", "on_dead", "depth_per_key"))
 
 
 def main_settings(image: MetadataImage, topic: TopicImage, group: str) -> QueueSettings | None:

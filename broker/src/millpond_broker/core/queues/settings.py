@@ -88,6 +88,8 @@ class QueueSettings:
     """Which messages the queue gets (rule Q21); empty: all."""
     give_up_after_ms: int | None = None
     """A failure is final this long after the first delivery (rule Q5)."""
+    depth_per_key: int | None = None
+    """With this many unsettled messages of a key in a partition, sends with that key are refused."""
     on_dead: str = "skip"
     """What a final failure does in an ordered queue: "skip" the message, or "pause" its key behind it."""
     paused_keys: Mapping[int, bytes] = field(default_factory=dict, hash=False, repr=False)
@@ -106,7 +108,7 @@ def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSetti
     if settings.order != "none" and is_task_queue(
         topic.name, group
     ):  # from queue defaults, or stored earlier
-        return replace(settings, order="none", on_dead="skip")
+        return replace(settings, order="none", on_dead="skip", depth_per_key=None)
     return settings
 
 
@@ -186,10 +188,10 @@ def changed(
 
 
 def check_key_settings(settings: QueueSettings) -> None:
-    """Raise InvalidConfig if paused keys or `on_dead` lack their order, or if too many keys are paused."""
+    """Raise InvalidConfig if a setting for keys lacks its order, or if too many keys are paused."""
     if settings.on_dead == "pause":
         _choice_parser("key", "strict")("order", settings.order)
-    if settings.paused_keys:
+    if settings.paused_keys or settings.depth_per_key:
         _choice_parser("key")("order", settings.order)
         _integer_parser(0, KEYS_MAX)("paused_keys", str(len(settings.paused_keys)))
 
@@ -378,6 +380,7 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "fair": _Setting("fair", _parse_fair, level=QUEUE_RULES_LEVEL),
     "filter": _Setting("filter", _parse_filter, level=QUEUE_RULES_LEVEL),
     "give_up_after": _Setting("give_up_after_ms", _integer_parser(1, MS_MAX, " ms"), level=QUEUE_RULES_LEVEL),
+    "depth_per_key": _Setting("depth_per_key", _integer_parser(1, DEPTH_MAX), level=PAUSED_KEYS_LEVEL),
     "on_dead": _Setting("on_dead", _choice_parser("skip", "pause"), level=PAUSED_KEYS_LEVEL),
 }
 """The settings, by the key used in commands, snapshots and errors."""

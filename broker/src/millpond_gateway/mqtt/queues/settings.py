@@ -286,7 +286,10 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     pauses_keys = made.more.get("on_dead") == "pause"
     if pauses_keys and made.order == "none":
         raise ValueError('on_dead: "pause" needs the order "key" or "strict"')
-    if pauses_keys or (fair and made.order == "key"):
+    limits_keys = made.more.get("depth_per_key") is not None
+    if limits_keys and made.order != "key":
+        raise ValueError('depth_per_key: needs the order "key"')
+    if pauses_keys or limits_keys or (fair and made.order == "key"):
         # As a mere fallback, the order would yield to `fair` in a new group.
         made = msgspec.structs.replace(made, chosen=made.chosen | {"order"})
     count = made.retries

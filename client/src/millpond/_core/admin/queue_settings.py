@@ -68,6 +68,10 @@ class QueueSettings(AsDict):
     handler, but it cuts a retry delay short for one last attempt. If it elapses during an attempt, that
     attempt's failure is final even though `is_last_attempt` was false. A redrive restarts the clock.
     """
+    depth_per_key: int | None = None
+    """The number of unsettled messages of one key at which sends with that key raise `QueueFull`. It needs
+    `order="key"`. While no worker runs, a key can exceed it after a failover or in a very large backlog.
+    """
     on_dead: Literal["skip", "pause"] = "skip"
     """What happens to a key when one of its messages fails permanently. With `"skip"`, its next message runs.
     With `"pause"`, the failed message keeps its place and holds the key: `retry_now` runs it again, and
@@ -88,6 +92,7 @@ class QueueChanges(TypedDict, total=False):
     depth: int | EllipsisType | None
     dead_letter: bool | EllipsisType | None
     order: Order | EllipsisType | None
+    depth_per_key: int | EllipsisType | None
     on_dead: Literal["skip", "pause"] | EllipsisType | None
     fair: str | EllipsisType | None
     filter: str | EllipsisType | None
@@ -117,6 +122,9 @@ QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {
     ),
     "ttl": Setting("seconds", "Drop messages that are not handled within this time.", "SECONDS"),
     "depth": Setting("count", "Reject sends while this many messages are unfinished.", "N"),
+    "depth_per_key": Setting(
+        "count", "Reject sends of a key while this many of its messages are unfinished.", "N"
+    ),
     "order": Setting(
         "text",
         "Process messages in order per key (key) or per partition (strict).",

@@ -26,7 +26,7 @@ settles some records.
 def is_separable(batch: PendingBatch, error: MillpondError) -> bool:
     """Whether the error may concern only some of the records, and the others can be sent again."""
     is_about_records = isinstance(error, InvalidRecord | RecordTooLarge)
-    has_room_for_some = isinstance(error, QueueFull) and error.room > 0
+    has_room_for_some = isinstance(error, QueueFull) and (error.room > 0 or error.positions is not None)
     if not (is_about_records or has_room_for_some):
         return False
     if batch.count <= 1 or batch.unknown:
@@ -71,7 +71,7 @@ def _error_concerns_record(error: MillpondError, columns: Columns, index: int) -
         key = None if columns.keys is None else columns.keys[index]
         return len(columns.values[index] or b"") + len(key or b"") > error.limit_bytes
     if isinstance(error, QueueFull):
-        return index >= error.room
+        return index >= error.room if error.positions is None else index in positions_in(error.positions)
     if isinstance(error, InvalidRecord) and error.timestamp_max is not None:
         times = columns.timestamps
         timestamp = times if isinstance(times, int) else times[index]
@@ -84,7 +84,7 @@ def _error_concerns_record(error: MillpondError, columns: Columns, index: int) -
 
 
 def _has_truncated_positions(error: MillpondError) -> bool:
-    return isinstance(error, InvalidRecord) and (error.positions or "").endswith(CUT)
+    return isinstance(error, InvalidRecord | QueueFull) and (error.positions or "").endswith(CUT)
 
 
 def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> PendingBatch:

@@ -77,7 +77,7 @@ class LeaseLost(MillpondError, code=ErrorCode.LEASE_LOST, status="FAILED_PRECOND
 
 
 class QueueFull(MillpondError, code=ErrorCode.QUEUE_FULL, status="RESOURCE_EXHAUSTED", retriable=True):
-    """A work queue has reached its `depth` limit for unsettled messages.
+    """A work queue has reached its `depth` or `depth_per_key` limit for unsettled messages.
 
     `group` and `topic` identify the queue. `room` is the number of messages that would still have fit.
     """
@@ -87,6 +87,8 @@ class QueueFull(MillpondError, code=ErrorCode.QUEUE_FULL, status="RESOURCE_EXHAU
     depth: int
     room: int = 0
     outcome: Outcome = Outcome.NOT_WRITTEN
+    positions: str | None = None
+    """With `depth_per_key`: the zero-based indexes of the records whose keys are full, such as `0-4,7`."""
     message = (
         "the queue of group {group!r} on topic {topic!r} is full: its limit is {depth} unfinished messages"
     )

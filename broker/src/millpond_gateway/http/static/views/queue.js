@@ -76,6 +76,7 @@ function Settings({ topic, group }) {
     ["Lease", duration(queue.lease)],
     ["Time to live", queue.ttl === null ? "no limit" : duration(queue.ttl)],
     ["Maximum depth", queue.depth === null ? "no limit" : plural(queue.depth, "message")],
+    ["Maximum depth per key", queue.depth_per_key ? plural(queue.depth_per_key, "message") : null],
     ["Rate limit", queue.rate === null ? "no limit" : `${queue.rate} per second`],
     ["Order", queue.order],
     ["After a permanent failure", queue.order === "none" ? null : queue.on_dead === "pause" ? "pause the key" : "continue with the key"],
