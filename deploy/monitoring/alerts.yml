@@ -419,6 +419,32 @@ groups:
             Its backlog is not growing, but messages are waiting a long time. Resume the queue if it is paused.
             Otherwise, start or add workers.
 
+      - alert: MillpondQueueKeysBlocked
+        expr: >-
+          sum by (job, topic, group) (millpond_queue_blocked_keys) > 0
+          and max by (job, topic, group) (millpond_queue_oldest_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#keys-are-blocked-or-paused
+          summary: Queue {{ $labels.group }} on {{ $labels.topic }} has {{ $value }} blocked keys
+          description: >-
+            The later messages of these keys are waiting, and the queue's oldest message has waited over ten minutes.
+            `millpond queue keys {{ $labels.topic }}` shows what each key waits for.
+
+      - alert: MillpondQueueKeysPaused
+        expr: >-
+          max by (job, topic, group) (millpond_queue_paused_keys) > 0
+          and max by (job, topic, group) (millpond_queue_oldest_seconds) > 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#keys-are-blocked-or-paused
+          summary: Queue {{ $labels.group }} on {{ $labels.topic }} has {{ $value }} paused keys
+          description: >-
+            The queue's oldest message has waited over a day, so a pause may have been forgotten. List the keys with
+            `millpond queue keys {{ $labels.topic }} --paused`, and resume or purge them.
+
       - alert: MillpondQueueUnattended
         expr: >-
           max by (job, topic, group) (millpond_queue_unattended_days) >= 35

@@ -74,3 +74,34 @@ def test_a_full_queue_is_said_to_drop_copies_only_if_it_binds_topics(has_group):
         assert await dropping(client) == ["bound"]
 
     play(scenario, brokers=1, voters=1)
+
+
+def test_blocked_keys_are_reported_once_they_are_stuck_and_paused_keys_at_once():
+    async def fail(message):
+        message.nack(delay=3600, reason="503")
+
+    async def reported(client):
+        figures = await client.admin.measure()
+        found = findings(await client.admin.status(), figures)
+        counts = {it.kind: it.count for it in found if it.kind.startswith("keys_")}
+        assert len(readers.as_json(figures)["queues_with_stuck_keys"]) == ("keys_blocked" in counts)
+        return counts
+
+    async def scenario(world, client):
+        await client.admin.create_topic("mail", partitions=2)
+        await client.admin.alter_queue("mail", "g", order="key")
+        await client.admin.pause_queue("mail", "g", keys=[b"held"])
+        async with client.producer() as producer:
+            for key in [b"a", b"b", b"c", b"held"] * 2:
+                await producer.send("mail", b"", key=key)
+        working = asyncio.create_task(work_for(client, 320, fail))
+        await asyncio.sleep(10)
+        (host,) = world.hosts.values()
+        gauges = {name: value for name, _, value in host.broker.queues().gauges()}
+        assert (gauges["queue_blocked_keys"], gauges["queue_paused_keys"]) == (3, 1)
+        assert await reported(client) == {"keys_paused": 1}
+        await asyncio.sleep(300)
+        assert await reported(client) == {"keys_blocked": 3, "keys_paused": 1}
+        await working
+
+    play(scenario, brokers=1, voters=1)

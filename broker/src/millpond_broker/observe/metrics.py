@@ -290,6 +290,8 @@ _LOOKED_UP: Final = {
     "queue_limited": "Ready messages that wait for a slot or a token of their key",
     "queue_leased": "Messages of a work queue that workers have, in partitions led by this broker",
     "queue_waiting": "Messages that wait for another attempt, in partitions led by this broker",
+    "queue_blocked_keys": "Keys whose first message waits for a retry, a delay, a limit or an operator",
+    "queue_paused_keys": "Keys of a work queue that are paused; each broker reports all of them",
     "queue_full": "Partitions that lease nothing new because too many messages are with workers",
     "queue_depth": "Unsettled messages at which a work queue refuses more, if it has that setting",
     "queue_workers": "Workers that take messages from this broker",

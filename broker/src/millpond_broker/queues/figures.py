@@ -46,6 +46,7 @@ class QueueFigures:
     unjudged: int = 0
     leased: int = 0
     waiting: int = 0
+    blocked_keys: int = 0
     dead: int = 0
     """The messages that have died, less the letters that were redriven or finished since. The first are
     counted in the queue's topics and the second in its dead-letter topic, so one broker's share can be
@@ -178,6 +179,7 @@ class QueueCensus:
         figures.unjudged += counts.unjudged
         figures.leased += counts.leased
         figures.waiting += counts.waiting
+        figures.blocked_keys += counts.blocked_keys
         if are_letters:
             # A letter that was redriven counts as ready, leased or waiting, and so no longer as dead.
             redriven = counts.ready + counts.leased + counts.waiting

@@ -31,7 +31,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 
 AGE_SECONDS: Final = 60.0
 """How old the counts of queues without workers may be."""
-SUMMED: Final = ("ready", "leased", "waiting", "unjudged", "dead", "expired")
+SUMMED: Final = ("ready", "leased", "waiting", "unjudged", "dead", "expired", "blocked_keys")
 """The fields of a `Description` that are added up over a queue's partitions."""
 BOUNDS_MS: Final = {f"{ms / 1000:g}": ms for ms in (5, 25, 100, 500, 2000, 10_000, 60_000, 600_000)}
 """The upper bounds of the buckets for waiting times, by their label `le`. Each bucket is a series for every
@@ -84,6 +84,8 @@ class QueueGauges:
             labels = {"topic": topic, "group": group}
             for name in ("ready", "limited", "leased", "waiting", "unjudged", "full", "workers"):
                 yield f"queue_{name}", labels, counts[name]
+            yield "queue_blocked_keys", labels, counts["blocked_keys"]
+            yield "queue_paused_keys", labels, counts["paused_keys"]
             if counts["depth"]:
                 yield "queue_depth", labels, counts["depth"]
             yield "queue_oldest_seconds", labels, counts["oldest_ms"] / 1000
@@ -126,6 +128,7 @@ class QueueGauges:
                 yield "queue_partition_settled_total", labels, settled
                 counts["full"] += described.is_full
                 counts["depth"] = settings.depth or 0
+                counts["paused_keys"] = len(settings.paused_keys)
                 counts["workers"] = max(counts["workers"], len(described.workers))
                 counts["unattended_days"] = self._backlogs.unattended_days(settings)
                 offset = described.oldest_offset

@@ -87,6 +87,7 @@ class ActivityService:
                     unjudged=figures.unjudged,
                     leased=figures.leased,
                     waiting=figures.waiting,
+                    blocked_keys=figures.blocked_keys,
                     dead=figures.dead,
                     dead_max=figures.dead_max,
                     has_deleted_letters=figures.has_deleted_letters,

@@ -68,6 +68,8 @@ Kind = Literal[
     "jobs_refused",
     "queue_full",
     "group_stuck",
+    "keys_blocked",
+    "keys_paused",
     "queue_paused",
     "queue_slow",
     "group_lagging",
@@ -392,6 +394,11 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
     if queue.full:
         text = f"{name} delivers no new {noun}s, because too many are with workers."
         yield finding("queue_full", "critical", text, cause, queue.waiting)
+    if queue.has_stuck_keys:
+        text = f"{name} has {_counted(queue.blocked_keys, 'blocked key')}."
+        yield finding("keys_blocked", "warning", text, f"{age} {cause}".strip(), queue.blocked_keys)
+    if count := queue.paused_keys:
+        yield finding("keys_paused", "warning", f"{name} has {_counted(count, 'paused key')}.", age, count)
     if queue.paused:
         yield finding("queue_paused", "warning", f"{name} is paused.", age, backlog)
     elif not (queue.workers or queue.leased):  # HTTP callers lease messages too, but do not count as workers

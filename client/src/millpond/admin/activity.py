@@ -118,6 +118,15 @@ class QueueFigures:
     """The recent failures while most attempts fail, and None otherwise. Failures in task queues are reported
     in `Figures.failing` instead.
     """
+    blocked_keys: int = 0
+    """The number of keys whose first message is waiting for a retry, a delay, a limit or an operator."""
+    paused_keys: int = 0
+    """The number of keys that `pause_queue` has paused."""
+
+    @property
+    def has_stuck_keys(self) -> bool:
+        """Whether keys are blocked, and the backlog is over five minutes old."""
+        return self.blocked_keys > 0 and self.oldest_seconds >= _QUEUE_BEHIND_SECONDS
 
     @property
     def is_behind(self) -> bool:
@@ -503,6 +512,8 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any], now_ms: int) -> Q
         depth=queue.settings.depth,
         processes=tuple(sorted({name for each in shares for name in each.processes})),
         failing=_queue_failures(shares, now_ms),
+        blocked_keys=sum(each.blocked_keys for each in shares),
+        paused_keys=queue.settings.paused_keys,
     )
 
 

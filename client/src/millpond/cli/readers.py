@@ -51,6 +51,7 @@ def as_json(figures: Figures | None) -> dict[str, list[dict[str, Any]]]:
             {"topic": it.topic, "group": it.group, **asdict(it.failing)} for it in queues if it.failing
         ],
         "queues_behind": [asdict(queue) for queue in queues if queue.is_behind],
+        "queues_with_stuck_keys": [asdict(queue) for queue in queues if queue.has_stuck_keys],
         "groups_behind": [asdict(group) for group in groups if group.is_behind],
     }
 
@@ -77,6 +78,13 @@ def print_behind(figures: Figures) -> None:
         _print_finding(
             f"queue {queue.group} on {queue.topic} is {backlog} behind, and {state}",
             f"see: millpond queue describe {queue.topic}",
+        )
+    stuck = sorted((it for it in figures.queues if it.has_stuck_keys), key=lambda it: -it.oldest_seconds)
+    for queue in stuck[:BEHIND_MAX]:
+        _print_finding(
+            f"queue {queue.group} on {queue.topic} has {counted(queue.blocked_keys, 'blocked key')},"
+            f" and its oldest message has waited for {duration(queue.oldest_seconds)}",
+            f"see: millpond queue keys {queue.topic} --group {queue.group}",
         )
     groups = sorted((it for it in figures.groups if it.is_behind), key=lambda it: -(it.lag_seconds or 0))
     for group in groups[:BEHIND_MAX]:

@@ -90,7 +90,7 @@ class TopicFigures(_message.Message):
     def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class QueueFigures(_message.Message):
-    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters", "processes", "unjudged", "demand", "slices", "error")
+    __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters", "processes", "unjudged", "demand", "slices", "error", "blocked_keys")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -115,6 +115,7 @@ class QueueFigures(_message.Message):
     DEMAND_FIELD_NUMBER: _ClassVar[int]
     SLICES_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_KEYS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     group: str
     ready: int
@@ -132,7 +133,8 @@ class QueueFigures(_message.Message):
     demand: DemandShare
     slices: _containers.RepeatedCompositeFieldContainer[AttemptSlice]
     error: str
-    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ..., processes: _Optional[_Iterable[str]] = ..., unjudged: _Optional[int] = ..., demand: _Optional[_Union[DemandShare, _Mapping]] = ..., slices: _Optional[_Iterable[_Union[AttemptSlice, _Mapping]]] = ..., error: _Optional[str] = ...) -> None: ...
+    blocked_keys: int
+    def __init__(self, topic: _Optional[str] = ..., group: _Optional[str] = ..., ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., workers: _Optional[int] = ..., oldest_ms: _Optional[int] = ..., full: _Optional[int] = ..., reasons: _Optional[_Mapping[str, int]] = ..., dead_max: _Optional[int] = ..., has_deleted_letters: bool = ..., processes: _Optional[_Iterable[str]] = ..., unjudged: _Optional[int] = ..., demand: _Optional[_Union[DemandShare, _Mapping]] = ..., slices: _Optional[_Iterable[_Union[AttemptSlice, _Mapping]]] = ..., error: _Optional[str] = ..., blocked_keys: _Optional[int] = ...) -> None: ...
 
 class DemandShare(_message.Message):
     __slots__ = ("partitions", "running", "free", "limited", "rate", "keys", "listed_below")

@@ -63,6 +63,8 @@ class QueueSummary(msgspec.Struct, kw_only=True):
     processes: list[str]
     unjudged: int
     failing: QueueFailures | None
+    blocked_keys: int
+    paused_keys: int
 
 
 class QueueSummaries(msgspec.Struct, kw_only=True):
