@@ -44,6 +44,8 @@ from millpond_gateway.http.routes import (
     job_search,
     overview,
     producing,
+    queue_bulk,
+    queue_keys,
     queue_search,
     queues,
     scheduled,
@@ -66,7 +68,9 @@ OPERATIONS: Final = (
     *groups.OPERATIONS,
     *work.OPERATIONS,  # before `queues`, whose path /v1/queues/{topic} would also match /v1/queues/settle
     *queues.OPERATIONS,
+    *queue_keys.OPERATIONS,
     *queue_search.OPERATIONS,
+    *queue_bulk.OPERATIONS,
     *browsing.OPERATIONS,
     *scheduled.OPERATIONS,
     *tasks.OPERATIONS,

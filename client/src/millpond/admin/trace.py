@@ -574,6 +574,10 @@ def queue_trace(
 def _explain_queue_state(queue: QueueListing, state: State, listed: Listed, known: Any, worker: str) -> str:
     if state == "leased":
         return f"{worker} has it" if worker else "it was received with a receipt, or its worker is away"
+    if listed.waits_for == "operator":
+        return "it failed permanently, and holds its key until it is retried or skipped"
+    if state == "waiting" and not listed.due:
+        return "its key is blocked or paused; `millpond queue describe --key` says why"
     if state == "waiting":
         return f"attempt {listed.failures + 1} begins at {_format_time(listed.due)}"
     if state == "dead":

@@ -32,7 +32,7 @@ from millpond_gateway.http.pages import (
     page_of,
 )
 from millpond_gateway.http.readers import count_fitting
-from millpond_gateway.http.values import Message, Text, json_of, messages_of
+from millpond_gateway.http.values import Message, Text, bytes_of, json_of, messages_of
 from millpond_gateway.shared.queue_settings import JSON_TYPES
 
 PEEK_STEP: Final = 100
@@ -42,14 +42,15 @@ limited.
 
 
 class BlockedKey(msgspec.Struct, kw_only=True):
-    """A key whose first message, written at `timestamp`, has failed, and is retried at `due`."""
+    """A key whose first message, written at `timestamp`, waits. `due` is the time of its next attempt."""
 
     key: Text
+    waits_for: Literal["retry", "delay", "limit", "operator", "resume"]
     id: str
     timestamp: int
     attempts: int
     reason: str
-    due: int
+    due: int | None
 
 
 if TYPE_CHECKING:  # at run time, these get their fields from the SDK
@@ -128,11 +129,18 @@ class OfKey(OfGroup, kw_only=True, forbid_unknown_fields=True):
     """Which of the queues on a topic, and which of its keys."""
 
     key: Annotated[str | None, msgspec.Meta(description="Only messages with exactly this key.")] = None
+    key_base64: Annotated[
+        str | None, msgspec.Meta(description="In place of `key`, for one that is not text.")
+    ] = None
 
     @property
     def keys(self) -> list[bytes] | None:
-        """The selection as the SDK takes it."""
-        return None if self.key is None else [self.key.encode()]
+        """The selection as the SDK takes it. Raises InvalidRequest."""
+        if self.key_base64 is None:
+            return None if self.key is None else [self.key.encode()]
+        if self.key is not None:
+            raise InvalidRequest(reason="give either 'key' or 'key_base64'")
+        return [bytes_of({"base64": self.key_base64}, "key_base64") or b""]
 
 
 class Chosen(OfKey, kw_only=True, forbid_unknown_fields=True):
@@ -157,18 +165,34 @@ class ChosenById(Chosen, kw_only=True, forbid_unknown_fields=True):
     dry_run: bool = False
 
 
+ReorderKeys = Annotated[
+    bool,
+    msgspec.Meta(
+        description="In an ordered queue, also redrive dead letters whose originals were deleted."
+        " They do not wait for their keys."
+    ),
+]
+
+
+class Redriven(ChosenById, kw_only=True, forbid_unknown_fields=True):
+    """Which dead letters. With `dry_run` they are only counted."""
+
+    reorder_keys: ReorderKeys = False
+
+
 class Retried(OfKey, kw_only=True, forbid_unknown_fields=True):
-    """Which failed messages: all, those with this `key` or this text in their `reason`, or one by its id."""
+    """Which waiting messages: all, those with this `key` or this text in their `reason`, or one by its id."""
 
     reason: str | None = None
     id: str | None = None
     dry_run: bool = False
 
 
-class Replayed(OfGroup, kw_only=True, forbid_unknown_fields=True):
-    """The finished messages that were sent `since` a time. With `dry_run` they are only counted."""
+class Replayed(OfKey, kw_only=True, forbid_unknown_fields=True):
+    """The finished messages sent `since` a time, and before `until`. With `dry_run` they are only counted."""
 
     since: Time
+    until: Time | None = None
     dry_run: bool = False
 
 
@@ -180,6 +204,7 @@ class QueuedMessage(msgspec.Struct, kw_only=True):
     attempts: int
     reason: str
     due: int | None
+    waits_for: Literal["retry", "delay", "limit", "operator", "resume", "key"] | None
     worker: str
     message: Message
 
@@ -243,6 +268,11 @@ def _queue_response(listing: QueueListing) -> Queue:
     return msgspec.convert(listing.as_dict(), Queue)
 
 
+def blocked_key_of(blocked: queue_contents.BlockedKey) -> BlockedKey:
+    """Convert a blocked key to its response."""
+    return msgspec.convert(vars(blocked) | {"key": json_of(blocked.key)}, BlockedKey)
+
+
 def _given_settings(settings: Settings) -> dict[str, Any]:
     found = {name: getattr(settings, name) for name in Settings.__struct_fields__}
     return {name: value for name, value in found.items() if value is not msgspec.UNSET}
@@ -271,24 +301,23 @@ async def alter_queue(gateway: Gateway, call: HttpCall) -> Queue:
 
 
 async def pause_queue(gateway: Gateway, call: HttpCall) -> None:
-    """Hand out no more messages. Workers finish what they have."""
+    """Hand out no more messages, or with a key none of that key. Workers finish what they have."""
     admin, topic, group = await resolve_queue(gateway, call)
-    await admin.pause_queue(topic, group)
+    await admin.pause_queue(topic, group, keys=call.query.keys)
 
 
 async def resume_queue(gateway: Gateway, call: HttpCall) -> None:
-    """Hand out messages again."""
+    """Hand out messages again. With a key, resume only that key, and skip a failed message that holds it."""
     admin, topic, group = await resolve_queue(gateway, call)
-    await admin.resume_queue(topic, group)
+    await admin.resume_queue(topic, group, keys=call.query.keys)
 
 
 async def describe_queue(gateway: Gateway, call: HttpCall) -> QueueDescription:
     """Count the messages of a queue, and describe its workers."""
     admin, topic, group = await resolve_queue(gateway, call)
-    found = (await admin.describe_queue(topic, group, keys=call.query.keys)).as_dict()
-    for blocked in found["blocked"]:
-        blocked["key"] = json_of(blocked["key"])
-    return msgspec.convert(found, QueueDescription)
+    found = await admin.describe_queue(topic, group, keys=call.query.keys)
+    blocked = msgspec.to_builtins(list(map(blocked_key_of, found.blocked)))
+    return msgspec.convert(found.as_dict() | {"blocked": blocked}, QueueDescription)
 
 
 async def count_by_priority(gateway: Gateway, call: HttpCall) -> Priorities:
@@ -344,6 +373,7 @@ async def peek(gateway: Gateway, call: HttpCall) -> QueuedMessages:
                 attempts=each.attempts,
                 reason=each.reason,
                 due=each.due,
+                waits_for=each.waits_for,
                 worker=each.worker,
                 message=message,
             )
@@ -364,7 +394,7 @@ async def workers(gateway: Gateway, call: HttpCall) -> Workers:
 async def redrive(gateway: Gateway, call: HttpCall) -> Changed:
     """Hand dead letters to the workers again: all, or those that are chosen."""
     admin, topic, group = await resolve_queue(gateway, call)
-    wanted: ChosenById = call.query
+    wanted: Redriven = call.query
     if wanted.state not in (None, "dead"):
         raise InvalidRequest(reason="only dead letters are handed out again")
     count = await admin.redrive(
@@ -375,13 +405,14 @@ async def redrive(gateway: Gateway, call: HttpCall) -> Changed:
         keys=wanted.keys,
         limit=wanted.limit,
         id=wanted.id,
+        reorder_keys=wanted.reorder_keys,
         dry_run=wanted.dry_run,
     )
     return Changed(count=count)
 
 
 async def retry_now(gateway: Gateway, call: HttpCall) -> Changed:
-    """End the retry delay of failed messages."""
+    """End the wait of messages: for a retry, a delay, a token or an operator."""
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: Retried = call.query
     count = await admin.retry_now(
@@ -396,7 +427,11 @@ async def replay(gateway: Gateway, call: HttpCall) -> Changed:
     wanted: Replayed = call.query
     since = milliseconds_of(wanted.since, "since")
     assert since is not None, "the parameter is required"
-    return Changed(count=await admin.replay(topic, group, since=since, dry_run=wanted.dry_run))
+    until = milliseconds_of(wanted.until, "until")
+    count = await admin.replay(
+        topic, group, since=since, until=until, keys=wanted.keys, dry_run=wanted.dry_run
+    )
+    return Changed(count=count)
 
 
 async def purge(gateway: Gateway, call: HttpCall) -> Changed:
@@ -428,11 +463,11 @@ OPERATIONS = (
     Operation(
         method="GET", path=f"{_QUEUE}/priority/stats", run=count_by_priority, query=OfGroup, answer=Priorities
     ),
-    Operation(method="POST", path=f"{_QUEUE}/redrive", run=redrive, query=ChosenById, answer=Changed),
+    Operation(method="POST", path=f"{_QUEUE}/redrive", run=redrive, query=Redriven, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/retry-now", run=retry_now, query=Retried, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/replay", run=replay, query=Replayed, answer=Changed),
     Operation(method="POST", path=f"{_QUEUE}/purge", run=purge, query=ChosenById, answer=Changed),
     Operation(method="PATCH", path=_QUEUE, run=alter_queue, query=OfGroup, body=Settings, answer=Queue),
-    Operation(method="POST", path=f"{_QUEUE}/pause", run=pause_queue, query=OfGroup, status=204),
-    Operation(method="POST", path=f"{_QUEUE}/resume", run=resume_queue, query=OfGroup, status=204),
+    Operation(method="POST", path=f"{_QUEUE}/pause", run=pause_queue, query=OfKey, status=204),
+    Operation(method="POST", path=f"{_QUEUE}/resume", run=resume_queue, query=OfKey, status=204),
 )
