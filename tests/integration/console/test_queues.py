@@ -24,41 +24,10 @@ from tests.integration.console.looking import (
     search,
     tab,
 )
-from tests.support.waiting import WAIT_SECONDS, block_until
+from tests.integration.console.queues import Queue
+from tests.support.waiting import block_until
 
 AWKWARD_REASON = f"ValueError: {MARKUP} {FOREIGN} {LONG}" + "\nanother line" * 30
-
-
-class Queue:
-    """A new queue, and a worker that speaks HTTP."""
-
-    def __init__(self, gateway):
-        self.gateway, self.topic, self.group = gateway, gateway.topic(), "mailer"
-        gateway.ok("POST", "/v1/queues", {"topic": self.topic, "group": self.group})
-        self.view = f"/queues/{self.topic}/{self.group}"
-
-    def send(self, values):
-        self.gateway.ok("POST", f"/v1/topics/{self.topic}/messages", [{"value": each} for each in values])
-
-    def take(self, count):
-        taken = []
-        while len(taken) < count:
-            wanted = {"group": self.group, "max": count - len(taken), "wait": 20, "lease": 10 * WAIT_SECONDS}
-            more = self.gateway.ok("POST", f"/v1/queues/{self.topic}/receive", wanted)["messages"]
-            assert more
-            taken += more
-        return taken
-
-    def fail(self, reasons, values, **outcome):
-        self.send(values)
-        outcomes = [
-            {"receipt": each["receipt"], "outcome": "reject", "reason": reason} | outcome
-            for each, reason in zip(self.take(len(values)), reasons, strict=True)
-        ]
-        self.gateway.ok("POST", "/v1/queues/settle", outcomes)
-
-    def until(self, **wanted):
-        block_until(lambda: wanted.items() <= self.gateway.ok("GET", f"/v1/queues/{self.topic}").items())
 
 
 @pytest.fixture
@@ -207,7 +176,7 @@ def test_one_blocked_key_is_retried_now_and_another_one_purged(console, queue):
     button(page.get_by_role("row").filter(has_text="acme"), "Retry now").click()
     queue.until(waiting=2, ready=1)
     page.get_by_role("link", name="zenith", exact=True).click()
-    button(page, "Purge matching").click()
+    button(page, "Purge all").click()
     expect(dialog(page)).to_contain_text("with the key “zenith”")
     button(dialog(page), "Purge 1 message").click()
     queue.until(waiting=1, ready=1)

@@ -11,6 +11,7 @@ import { Group } from "./views/group.js";
 import { Groups } from "./views/groups.js";
 import { Job } from "./views/job.js";
 import { Overview } from "./views/overview.js";
+import { QueueKey } from "./views/queue-key.js";
 import { QueueMessage } from "./views/queue-message.js";
 import { Queue } from "./views/queue.js";
 import { Queues } from "./views/queues.js";
@@ -41,6 +42,8 @@ const ROUTES = [
   ["/queues", Queues],
   ["/queues/:topic/:group", Queue],
   ["/queues/:topic/:group/:id", QueueMessage],
+  ["/queues/:topic/:group/key/:text", QueueKey],
+  ["/queues/:topic/:group/binary-key/:base64", QueueKey],
   ["/tasks", Apps],
   ["/tasks/:app", App],
   ["/tasks/:app/:id", Job],

@@ -6,7 +6,7 @@ import { History } from "./history.js";
 import { deadIn } from "./queues.js";
 
 const FIRST_ROWS = 5;
-const TABS = { dead_letters: "failures", no_workers: "workers", queue_failing: "waiting" };
+const TABS = { dead_letters: "failures", no_workers: "workers", queue_failing: "waiting", keys_blocked: "blocked", keys_paused: "paused" };
 const APP_TABS = { ...TABS, queue_paused: "queues", queue_at_depth: "queues", queue_slow: "queues" };
 
 // The address at which the cause of an item can be seen.

@@ -3,6 +3,7 @@ import {
   Card, Code, count, Facts, href, html, Loaded, Notice, Page, Preview, steps, Time, url, useLoad, useRights, Value,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
+import { causeOf, KeyLink } from "./key-lists.js";
 import { MessageActions, valueOf } from "./queue.js";
 import { State } from "./states.js";
 import { headersOf, Trace } from "./trace.js";
@@ -25,7 +26,7 @@ function Actions({ topic, group, found }) {
     <${MessageActions} topic=${topic} filter=${{ group, state, id: found.ref }} which=${found.id} />`;
 }
 
-function Details({ found }) {
+function Details({ topic, group, found }) {
   const { message } = found;
   const headers = headersOf(message).filter(([name]) => !name.startsWith(OF_DEAD_LETTERS));
   return html`
@@ -33,9 +34,10 @@ function Details({ found }) {
     <div class="columns">
       <${Card} title="Value"><${Value} value=${valueOf(message)} /><//>
       <${Card} title="Details"><${Facts} items=${[
-        ["Key", message.key === null ? null : html`<${Preview} value=${message.key} />`],
+        ["Key", message.key === null ? null : html`<${KeyLink} topic=${topic} group=${group} value=${message.key} />`],
         [found.state === "dead" ? "Dead-lettered" : "Written", html`<${Time} at=${message.timestamp} exact />`],
         ["Failed attempts", count(found.attempts)],
+        ["Waits for", causeOf(found)],
         ["Next attempt", found.due && html`<${Time} at=${found.due} />`],
         ["Worker", found.worker || null],
         ...headers.map(([name, value]) => [`Header ${name}`, html`<${Preview} value=${value} />`]),
@@ -50,7 +52,7 @@ export function QueueMessage({ topic, group, id }) {
   return html`<${Page} title=${found?.id ?? id} trail=${[["Queues", href(["queues"])], [`${group} on ${topic}`, href(["queues", topic, group])]]}
     badges=${found && html`<${State} state=${found.state} />`} actions=${found && html`<${Actions} topic=${topic} group=${group} found=${found} />`}>
     <${Loaded} of=${result}>${() => (found
-      ? html`<${Details} found=${found} />`
+      ? html`<${Details} topic=${topic} group=${group} found=${found} />`
       : html`<${Notice} tone="info">This message is not in the queue. It may have been settled or purged.<//>`)}<//>
   <//>`;
 }

@@ -1,20 +1,21 @@
 // One work queue: its counts, a list for each state, its failures and its workers.
 import {
-  Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Table, Tabs,
+  Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs,
   Time, url, useData, useQuery, useRights, useTab,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { Failures } from "./failures.js";
 import { History } from "./history.js";
+import { BlockedKeys, causeOf, KeyLink, LongestBlocked, OpenKey, PausedKeys } from "./key-lists.js";
 import { messageFields } from "./messages.js";
 import { isAtDepth, Pause, QueueState } from "./queues.js";
-import { Reruns, RetryNow } from "./reruns.js";
+import { Reruns } from "./reruns.js";
 import { Workers } from "./workers.js";
 
-const STATES = {
+export const STATES = {
   ready: { label: "Ready", note: "awaiting a worker", empty: "No ready messages." },
   leased: { label: "Leased", note: "held by workers", empty: "No leased messages." },
-  waiting: { label: "Waiting", note: "awaiting retry", empty: "No messages awaiting retry." },
+  waiting: { label: "Waiting", note: "for a retry or their key", empty: "No waiting messages." },
   dead: { label: "Dead", note: "failed permanently", empty: "There are no dead letters." },
 };
 
@@ -38,26 +39,27 @@ export function MessageActions({ topic, filter, suffix = "", ...rest }) {
   </span>`;
 }
 
-function Messages({ topic, group, state, total }) {
+// On a key's page, `selection` has the parameters that select the key, and `keyLabel` names it.
+export function Messages({ topic, group, state, total, selection, keyLabel }) {
   const [query] = useQuery();
   const allowed = useRights()("administer", "group", group);
-  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure, field: query.field, key: query.key }];
-  const isFiltered = Boolean(text || query.failure || query.field || query.key);
+  const [text, chosen] = [query["messages.q"], { group, state, failure: query.failure, field: query.field, ...selection }];
+  const isFiltered = Boolean(text || query.failure || query.field);
   const hasFailed = state === "dead" || state === "waiting";
   const columns = [
     { label: "Message", cell: (row) => html`<a class="short" href=${href(["queues", topic, group, row.ref])}>${row.id}</a>` },
     { label: state === "dead" ? "Dead-lettered" : "Written", cell: (row) => html`<${Time} at=${row.message.timestamp} />` },
-    { label: "Key", cell: (row) => html`<span class="short"><${Preview} value=${row.message.key} /></span>` },
+    !selection && { label: "Key", cell: (row) => html`<${KeyLink} topic=${topic} group=${group} value=${row.message.key} />` },
     { label: "Value", wide: true, cell: (row) => html`<${Preview} value=${valueOf(row.message)} />` },
-    hasFailed && { label: "Reason", wide: true, cell: (row) => html`<${Preview} value=${row.reason} />` },
+    hasFailed && { label: "Reason", wide: true, cell: (row) => row.reason && html`<${Preview} value=${row.reason} />` },
     hasFailed && { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
-    state === "waiting" && { label: "Next attempt", cell: (row) => html`<${Time} at=${row.due} />` },
+    state === "waiting" && { label: "Next attempt", cell: (row) => (row.due ? html`<${Time} at=${row.due} />` : html`<span class="quiet">waits for ${causeOf(row)}</span>`) },
     state === "leased" && { label: "Worker", cell: (row) => html`<span class="short">${row.worker}</span>` },
     allowed && { label: "", cell: (row) => html`<${MessageActions} topic=${topic} filter=${{ group, state, id: row.ref }} which=${row.id} small />` },
   ].filter(Boolean);
-  const which = [query.key && `with the key “${query.key}”`, text && `that contain “${text}”`, query.field && `with the field ${query.field}`].filter(Boolean).join(", ");
+  const which = [selection && `with the key “${keyLabel}”`, text && `that contain “${text}”`, query.field && `with the field ${query.field}`].filter(Boolean).join(", ");
   const tools = total > 0 && html`
-    <${Filter} name="key" type="text" label="Key" />
+    ${!selection && html`<${OpenKey} topic=${topic} group=${group} />`}
     <${Filter} name="field" type="text" label="JSON field" placeholder="JSON field: user.id=7" />
     <${MessageActions} topic=${topic} filter=${{ ...chosen, text }} suffix=${isFiltered ? " matching" : " all"} which=${which && `Only those ${which}.`} />`;
   return html`
@@ -90,32 +92,16 @@ function Settings({ topic, group }) {
     queues.filter((each) => each.group === group).map((queue) => html`<${Facts} items=${facts(queue)} />`)}<//><//>`;
 }
 
-// A key's retry goes by the ID of its failed message, which also works for keys that are not text.
-function BlockedKeys({ queue }) {
-  const { topic, group } = queue;
-  const key = (row) => html`<${Preview} value=${row.key} />`;
-  const isText = (row) => typeof row.key === "string" && row.key !== "";
-  const columns = [
-    { label: "Key", cell: (row) => (isText(row) ? html`<a class="short" href=${href(["queues", topic, group], { tab: "waiting", key: row.key })}>${key(row)}</a>` : key(row)) },
-    { label: "Written", cell: (row) => html`<${Time} at=${row.timestamp} />` },
-    { label: "Reason", wide: true, cell: (row) => html`<${Preview} value=${row.reason} />` },
-    { label: "Attempts", number: true, cell: (row) => count(row.attempts) },
-    { label: "Next attempt", cell: (row) => html`<${Time} at=${row.due} />` },
-    { label: "", cell: (row) => html`<${RetryNow} queue=${queue} id=${row.id} small />` },
-  ];
-  return html`<${Card} title="Keys blocked longest">
-    <${Table} label="Keys blocked longest" columns=${columns} rows=${queue.blocked} rowKey=${(row) => row.id} />
-  <//>`;
-}
+// The counts by state, as links to the tabs of the page at `parts`.
+export const stateTiles = (queue, parts) => Object.entries(STATES).map(([tab, { label, note }]) => ({
+  label, note, value: count(queue[tab]), href: href(parts, { tab }), tone: tab === "dead" && queue.dead ? "bad" : undefined,
+}));
 
 function Summary({ queue }) {
   const { topic, group } = queue;
-  const tiles = Object.entries(STATES).map(([tab, { label, note }]) => ({
-    label, note, value: count(queue[tab]), href: href(["queues", topic, group], { tab }), tone: tab === "dead" && queue.dead ? "bad" : undefined,
-  }));
   return html`
-    <${Stats} items=${[...tiles, { label: "Oldest", value: duration(queue.oldest_seconds || null), note: "not yet settled" }]} />
-    ${queue.blocked.length > 0 && html`<${BlockedKeys} queue=${queue} />`}
+    <${Stats} items=${[...stateTiles(queue, ["queues", topic, group]), { label: "Oldest", value: duration(queue.oldest_seconds || null), note: "not yet settled" }]} />
+    ${queue.blocked.length > 0 && html`<${LongestBlocked} queue=${queue} />`}
     <${History} topic=${topic} group=${group} charts=${["work", "backlog", "wait"]} />
     <${Settings} topic=${topic} group=${group} />`;
 }
@@ -125,6 +111,8 @@ function Tab({ queue }) {
   const tab = useTab("summary");
   const allowed = useRights()("administer", "group", group);
   if (Object.hasOwn(STATES, tab)) return html`<${Messages} key=${tab} topic=${topic} group=${group} state=${tab} total=${queue[tab]} />`;
+  if (tab === "blocked") return html`<${BlockedKeys} queue=${queue} />`;
+  if (tab === "paused") return html`<${PausedKeys} queue=${queue} />`;
   if (tab === "workers") return html`<${Workers} queues=${[{ topic, group }]} />`;
   if (tab !== "failures") return html`<${Summary} queue=${queue} />`;
   return html`<${Failures} path=${url`/v1/queues/${topic}`} filter=${{ group, state: "dead" }} noun="dead letter" allowed=${allowed}
@@ -154,6 +142,8 @@ export function Queue({ topic, group }) {
       <${Tabs} tabs=${[
         ["summary", "Summary"],
         ...Object.entries(STATES).map(([state, { label }]) => [state, label, queue[state]]),
+        ...(queue.order === "none" ? [] : [["blocked", "Blocked keys", queue.blocked_keys]]),
+        ...(queue.order === "key" ? [["paused", "Paused keys", queue.paused_keys]] : []),
         ["failures", "Failures"],
         ["workers", "Workers", queue.workers],
       ]} />

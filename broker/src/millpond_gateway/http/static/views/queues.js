@@ -1,5 +1,5 @@
 // All work queues, and the parts of their rows that the views of tasks share.
-import { Action, api, atLeast, Badge, count, duration, href, html, Page, PagedList, url, useRights } from "../frame/index.js";
+import { Action, api, atLeast, Badge, count, duration, href, html, Page, PagedList, plural, url, useRights } from "../frame/index.js";
 import { alarming } from "./states.js";
 
 export const isAtDepth = ({ ready, unjudged = 0, leased, waiting, depth }) => Boolean(depth) && ready - unjudged + leased + waiting >= depth;
@@ -7,21 +7,26 @@ export const isAtDepth = ({ ready, unjudged = 0, leased, waiting, depth }) => Bo
 // A topic's work queues share its dead-letter topic, so without every broker's data, their count is not even a lower bound.
 export const deadIn = (row) => (row.complete === false && !row.app ? 0 : row.dead);
 
-export const QueueState = ({ queue }) => html`<${Activity} queue=${queue} /> ${isAtDepth(queue) && html`<${Badge} tone="bad">full<//>`}`;
+export const QueueState = ({ queue }) => html`
+  <${Activity} queue=${queue} /> ${isAtDepth(queue) && html`<${Badge} tone="bad">full<//>`}
+  ${" "}${queue.blocked_keys > 0 && html`<${Badge} tone="warn">${plural(queue.blocked_keys, "key")} blocked<//>`}
+  ${" "}${queue.paused_keys > 0 && html`<${Badge} tone="warn">${plural(queue.paused_keys, "key")} paused<//>`}`;
 
 function Activity({ queue }) {
   if (queue.paused) return html`<${Badge} tone="warn">paused<//>`;
   if (queue.failing) return html`<${Badge} tone="bad">failing<//>`;
-  if (queue.workers) return html`<${Badge} tone="good">working<//>`;
+  if (queue.workers) return html`<${Badge} tone=${queue.blocked_keys || queue.paused_keys ? "quiet" : "good"}>working<//>`;
   if (queue.complete === false) return html`<${Badge}>unknown<//>`;
   return html`<${Badge} tone=${queue.ready + queue.waiting ? "bad" : "quiet"}>no workers<//>`;
 }
 
-export function Pause({ queue: { topic, group, paused }, small }) {
+// With a `selection`, it pauses or resumes only that key.
+export function Pause({ queue: { topic, group, paused }, selection, small }) {
+  const noun = selection ? "Key" : "Queue";
   const may = useRights();
-  const run = () => api("POST", url`/v1/queues/${topic}/${paused ? "resume" : "pause"}`, { query: { group } });
+  const run = () => api("POST", url`/v1/queues/${topic}/${paused ? "resume" : "pause"}`, { query: { group, ...selection } });
   return html`<${Action} label=${paused ? "Resume" : "Pause"} small=${small} allowed=${may("administer", "group", group)} run=${run}
-    done=${paused ? "Queue resumed." : "Queue paused. Workers will finish their in-flight messages."} />`;
+    done=${paused ? `${noun} resumed.` : `${noun} paused. Workers will finish their in-flight messages.`} />`;
 }
 
 // The labels of the counts are those for messages, or for the jobs of tasks.

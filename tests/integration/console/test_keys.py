@@ -1,0 +1,80 @@
+"""The page of one key of a work queue, and the lists of blocked and paused keys."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.integration.console.looking import button, dialog, link, rows, tab
+from tests.integration.console.queues import Queue
+
+
+@pytest.fixture
+def queue(gateway):
+    made = Queue(gateway)
+    gateway.ok("PATCH", f"/v1/queues/{made.topic}", {"order": "key", "on_dead": "pause"})
+    return made
+
+
+def block(queue, keys, each=1, **outcome):
+    """Send `each` messages for every key, and fail the first."""
+    sent = [{"key": key, "value": n} for n in range(each) for key in keys]
+    queue.gateway.ok("POST", f"/v1/topics/{queue.topic}/messages", sent)
+    outcome = outcome or {"outcome": "nack", "delay": 3600}
+    outcomes = [
+        {"receipt": it["receipt"], "reason": "HTTPError: 503"} | outcome for it in queue.take(len(keys))
+    ]
+    queue.gateway.ok("POST", "/v1/queues/settle", outcomes)
+    queue.until(waiting=each * len(keys), blocked_keys=len(keys))
+
+
+def test_every_action_on_the_page_of_a_key_concerns_only_that_key(console, queue):
+    block(queue, ["acme/eu", "zenith"], each=3)
+    page = console.open(queue.view)
+    link(page, "acme/eu").click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text("acme/eu")
+    expect(rows(page)).to_have_count(3)
+    expect(page.get_by_role("main")).not_to_contain_text("1970")
+    console.check("queue-key")
+    tab(page, "Ready").click()
+    tab(page, "Waiting").click()
+    expect(rows(page)).to_have_count(3)
+
+    button(page, "Retry now").click()
+    queue.until(blocked_keys=1, waiting=3)
+    button(page, "Pause").click()
+    queue.until(paused_keys=1, paused=False, waiting=6)
+    button(page, "Purge key").click()
+    button(dialog(page), "Purge 3 messages").click()
+    queue.until(waiting=3, ready=0, blocked_keys=1)
+    button(page, "Resume").click()
+    queue.until(paused_keys=0)
+
+
+def test_a_failed_message_that_holds_a_binary_key_is_skipped(console, queue):
+    block(queue, [{"base64": "/w=="}], each=2, outcome="reject")
+    page = console.open(f"{queue.view}?tab=blocked")
+    rows(page).get_by_role("link").click()
+    button(page, "Skip and resume").click()
+    button(dialog(page), "Skip and resume").click()
+    queue.until(dead=1, ready=1, blocked_keys=0)
+
+
+def test_all_blocked_keys_are_listed_and_a_key_without_messages_is_paused(console, queue):
+    block(queue, [f"customer-{n}" for n in range(60)])
+    page = console.open(queue.view)
+    expect(page.locator(".title .badge.warn")).to_contain_text("60")
+    link(page, "Show all 60").click()
+    expect(rows(page)).to_have_count(50)
+    button(page, "Next").click()
+    expect(rows(page)).to_have_count(10)
+    page.get_by_label("Open a key").fill("newcomer")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", level=1)).to_contain_text("newcomer")
+    button(page, "Pause").click()
+    queue.until(paused_keys=1, paused=False)
+    page.go_back()
+    tab(page, "Paused keys").click()
+    expect(rows(page)).to_contain_text("newcomer")
+    button(rows(page), "Resume").click()
+    queue.until(paused_keys=0)
