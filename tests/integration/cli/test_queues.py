@@ -7,10 +7,11 @@ import socket
 
 import millpond.sync
 from tests.support.cli import Cli
+from tests.support.waiting import block_until
 
 FIELDS = [
     *"topic group ready leased waiting dead expired oldest_seconds".split(),
-    *"workers paused reasons members full depth unjudged blocked order".split(),
+    *"workers paused reasons members full depth unjudged blocked blocked_keys paused_keys order".split(),
 ]
 
 
@@ -140,3 +141,33 @@ def test_trace_says_where_a_message_is(cli: Cli) -> None:
     assert "no member" not in shown
     assert "PARTITION" in cli.refusal("trace", topic, "zero", "1", status=2)
     assert "topic describe" in cli.refusal("trace", topic, "0", "2")
+
+
+def test_blocked_and_paused_keys_are_described_and_listed(cli: Cli) -> None:
+    topic = cli.topic()
+    cli.run("queue", "alter", topic, "--group", "g", "--order", "key", "--on-dead", "pause")
+    with millpond.sync.connect(cli.bootstrap) as client:
+        with client.producer() as producer:
+            for key in (b"dead", b"slow"):
+                producer.send(topic, b"", key=key)
+        with client.worker(topic, group="g") as worker:
+            for _ in range(2):
+                (message,) = worker.poll(max_messages=1, timeout=30.0)
+                settled = message.reject("no") if message.key == b"dead" else message.release(delay=3600)
+                settled.result()
+        block_until(lambda: client.admin.describe_queue(topic, "g").blocked_keys == 2)
+    (done,) = cli.json("queue", "pause", topic, "--key", "acme", "--key", "beta")
+    assert done["keys"] == ["acme", "beta"]
+
+    def listed(*options: str) -> dict[str, str]:
+        return {each["key"]: each["waits_for"] for each in cli.json("queue", "keys", topic, *options)}
+
+    assert listed() == {"dead": "operator", "slow": "delay", "acme": "resume", "beta": "resume"}
+    assert listed("--paused", "--limit", "1") == {"acme": "resume"}
+    (described,) = cli.json("queue", "describe", topic)
+    assert (described["blocked_keys"], described["paused_keys"], described["paused"]) == (2, 2, False)
+    assert {"operator", "delay"} <= set(cli.text("queue", "describe", topic).split())
+    assert "resume" in cli.text("queue", "describe", topic, "--key", "acme").split()
+    cli.run("queue", "resume", topic, "--key", "acme", "--key", "dead")
+    assert listed() == {"slow": "delay", "beta": "resume"}
+    assert cli.json("queue", "redrive", topic, "--reorder-keys")[0]["redriven"] == 1

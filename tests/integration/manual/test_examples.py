@@ -103,7 +103,9 @@ def test_events_of_each_user_are_applied_in_order(example: Example) -> None:
 
 
 @pytest.mark.parametrize("example", ["webhooks"], indirect=True)
-def test_a_customer_that_was_down_is_retried_alone_and_in_order(example: Example, sync_client) -> None:
+def test_one_customer_is_retried_paused_and_replayed_alone_and_in_order(
+    example: Example, sync_client
+) -> None:
     def received(customer: str) -> list[str]:
         log = example.directory / f"{customer}.log"
         return log.read_text().split() if log.exists() else []
@@ -128,11 +130,29 @@ def test_a_customer_that_was_down_is_retried_alone_and_in_order(example: Example
             until(lambda: sync_client.admin.describe_queue("webhooks", "deliver").blocked != ())
             (blocked,) = json.loads(queue("describe", "webhooks", "-o", "json"))["blocked"]
             assert (blocked["key"], blocked["attempts"], "503" in blocked["reason"]) == ("acme", 1, True)
-            assert f"acme {blocked['id']} 1" in " ".join(queue("describe", "webhooks").split())
+            assert f"acme retry {blocked['id']} 1" in " ".join(queue("describe", "webhooks").split())
             assert queue("retry", "webhooks", "--key", "zenith") == "retried 0 messages\n"
             (example.directory / "acme.down").unlink()
             assert queue("retry", "webhooks", "--key", "acme") == "retried 1 message\n"
             until(lambda: received("acme") == ["created", "paid", "shipped"])
+
+            queue("pause", "webhooks", "--key", "acme")
+            example.run("hooks.py", "acme", "refunded", "closed")
+            example.run("hooks.py", "zenith", "shipped")
+            until(lambda: received("zenith") == ["created", "paid", "shipped"])
+            assert json.loads(queue("keys", "webhooks", "-o", "json")) == {
+                "key": "acme",
+                "waits_for": "resume",
+            }
+            assert len(received("acme")) == 3
+            queue("resume", "webhooks", "--key", "acme")
+            events = ["created", "paid", "shipped", "refunded", "closed"]
+            until(lambda: received("acme") == events)
+            until(lambda: sync_client.admin.describe_queue("webhooks", "deliver").oldest_seconds == 0)
+
+            queue("replay", "webhooks", "--key", "acme", "--since", "-1h")
+            until(lambda: received("acme") == events * 2)
+            assert len(received("zenith")) == 3
 
 
 @pytest.mark.parametrize("example", ["sign-in"], indirect=True)

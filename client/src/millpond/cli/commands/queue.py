@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from millpond._core.admin.queue_settings import QUEUE_SETTINGS, Kind, QueueSettings, Setting
-from millpond.cli import leftovers, readers
+from millpond.cli import leftovers, queue_keys, readers
 from millpond.cli.app import CommandGroup
+from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.records import json_of, json_of_headers
 from millpond.cli.session import CommonOptions, common, with_client
@@ -25,7 +26,7 @@ from millpond.errors import InvalidConfig, MillpondError
 
 if TYPE_CHECKING:
     from millpond.admin.activity import QueueFigures
-    from millpond.admin.queue_contents import BlockedKey, QueueDescription, QueueMessage, QueueWorker
+    from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
     from millpond.admin.queues import QueueListing
     from millpond.client import Client
 
@@ -214,18 +215,24 @@ def describe(common: CommonOptions, topic: str, group: str | None, keys: list[by
 
     Messages are ready for delivery, leased to workers, or waiting for a retry. Dead letters have failed
     permanently; use `redrive` to redeliver them. Until the queue's filter has checked every message, the
-    counts are marked as not final, and the JSON field `unjudged` is greater than 0.
+    counts are marked as not final, and the JSON field `unjudged` is greater than 0. `keys` lists all blocked
+    and paused keys.
 
     Examples:
       millpond queue describe emails
+      millpond queue describe webhooks --key acme
       millpond queue describe emails --group mailers -o json | jq .oldest_seconds
     """
+    paused_keys: dict[str, list[bytes]] = {}
 
     async def work(client: Client) -> tuple[list[QueueDescription], list[QueueFigures]]:
         groups = [group] if group else [each.group for each in await client.admin.list_queues(topic)]
         if not groups and not common.as_objects:
             print(_no_queue(client, topic))
         described = [await client.admin.describe_queue(topic, each, keys=keys) for each in groups]
+        for each in described:
+            if keys and each.order == "key" and not common.as_objects:
+                paused_keys[each.group] = await client.admin.paused_keys(topic, each.group, keys=keys)
         return described, [each for each in await _measure(common, client, topic) if each.group in groups]
 
     found, measured = with_client(common, work)
@@ -266,20 +273,32 @@ def describe(common: CommonOptions, topic: str, group: str | None, keys: list[by
     if reasons:
         print()
         print_table(("GROUP", "FAILURES", "REASON"), reasons)
-    if blocked := [(each.group, *_blocked_row(key)) for each in found for key in each.blocked]:
-        print()
-        print_table(("GROUP", "BLOCKED-KEY", "ID", "FAILURES", "NEXT-RETRY", "REASON"), blocked)
+    _print_keys_of(found, paused_keys if keys else None)
     readers.print_failing(measured)
 
 
+def _print_keys_of(queues: Sequence[QueueDescription], paused: Mapping[str, list[bytes]] | None) -> None:
+    """Print the blocked keys of these queues, and their totals. If keys were selected, `paused` has those
+    that are paused, by group.
+    """
+    rows = [(it.group, queue_keys.blocked_object(vars(key))) for it in queues for key in it.blocked]
+    for group, keys in (paused or {}).items():
+        named = [each["key"] for its, each in rows if its == group and each["waits_for"] == "resume"]
+        rows += [(group, each) for each in map(queue_keys.paused_object, keys) if each["key"] not in named]
+    if rows:
+        print()
+        queue_keys.print_keys(rows)
+    for each in queues:
+        if paused is None and (each.blocked_keys or each.paused_keys):
+            totals = (
+                f"{counted(each.blocked_keys, 'blocked key')} and {counted(each.paused_keys, 'paused key')}"
+            )
+            print(f"\n{each.group} has {totals}.")
+            print(f"    list them: millpond queue keys {each.topic} --group {each.group}{here('{b}')}")
+
+
 def _description_object(queue: QueueDescription) -> dict[str, Any]:
-    fields = queue.as_dict()
-    return fields | {"blocked": [each | {"key": json_of(each["key"])} for each in fields["blocked"]]}
-
-
-def _blocked_row(blocked: BlockedKey) -> tuple[object, ...]:
-    due = datetime.fromtimestamp(blocked.due / 1000, UTC).isoformat(timespec="seconds")
-    return _value_preview(blocked.key), blocked.id, blocked.attempts, due, blocked.reason
+    return queue.as_dict() | {"blocked": [queue_keys.blocked_object(vars(each)) for each in queue.blocked]}
 
 
 def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
@@ -314,6 +333,46 @@ def _format_delays(delays: Iterable[float]) -> str:
     if len(texts) > DELAYS_SHOWN_MAX:
         return f"{','.join(texts[:3])},… ({len(texts)} in all)"
     return ",".join(texts) or "none"
+
+
+@command.command("keys")
+@click.argument("topic")
+@_OF_GROUP
+@click.option("--blocked", is_flag=True, help="Only blocked keys.")
+@click.option("--paused", is_flag=True, help="Only paused keys.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most N keys.  [default: all]")
+@common
+def list_keys(
+    common: CommonOptions, topic: str, *, group: str | None, blocked: bool, paused: bool, limit: int | None
+) -> None:
+    """List the blocked keys of an ordered queue, and then its paused keys.
+
+    A blocked key's first message waits for its `retry`, a `delay` that a worker asked for, a rate or
+    concurrency `limit`, or an `operator` after a permanent failure. A paused key waits for `resume`. A key
+    that is both is listed twice.
+
+    Examples:
+      millpond queue keys webhooks
+      millpond queue keys webhooks --paused -o json | jq -r .key
+    """
+    kinds = [(queue_keys.blocked_keys, blocked), (queue_keys.paused_keys, paused)]
+    listings = [listing for listing, is_chosen in kinds if is_chosen or not (blocked or paused)]
+
+    async def work(client: Client, group: str) -> list[tuple[str, dict[str, Any]]]:
+        found = []
+        for listing in listings:
+            async for key in listing(client, topic, group):
+                found.append((group, key))
+                if len(found) == limit:
+                    return found
+        return found
+
+    keys = _with_queue(common, topic, group, work)
+    if common.as_objects:
+        for _, key in keys:
+            common.print_object(key)
+    else:
+        queue_keys.print_keys(keys)
 
 
 @command.command("alter")
@@ -452,9 +511,10 @@ def peek(common: CommonOptions, topic: str, *, group: str | None, **only: Any) -
 def retry(
     common: CommonOptions, topic: str, *, group: str | None, message_id: str | None, **only: Any
 ) -> None:
-    """Retry failed messages now, instead of after their retry delay.
+    """Retry waiting messages now, instead of after their delay.
 
-    The attempt counts toward the retry limit. For dead letters, use `redrive`.
+    This also reruns a failed message that holds its key with --on-dead pause. The attempt counts toward the
+    retry limit. For dead letters, use `redrive`.
 
     Examples:
       millpond queue retry emails
@@ -474,11 +534,20 @@ def retry(
 @click.option(
     "--since", callback=_parse_since, required=True, metavar="TIME", help="Replay messages sent since TIME."
 )
+@click.option("--until", callback=_parse_since, metavar="TIME", help="Only messages sent before TIME.")
+@_KEYS
 @_DRY_RUN
 @click.option("--yes", is_flag=True, help="Skip the interactive confirmation prompt.")
 @common
 def replay(
-    common: CommonOptions, topic: str, *, group: str | None, since: int | datetime, dry_run: bool, yes: bool
+    common: CommonOptions,
+    topic: str,
+    *,
+    group: str | None,
+    since: int | datetime,
+    dry_run: bool,
+    yes: bool,
+    **only: Any,
 ) -> None:
     """Redeliver finished messages, including purged messages and dead letters.
 
@@ -488,15 +557,16 @@ def replay(
     Examples:
       millpond queue replay orders --since -1d --dry-run
       millpond queue replay orders --group ledger --since -1d
+      millpond queue replay webhooks --key acme --since -2d --until -1d
     """
     start = since if isinstance(since, datetime) else datetime.fromtimestamp(min(since / 1000, 2**32), UTC)
     check_not_future(start, "--since", "for the last hour, write --since -1h")
 
     def run(*, dry_run: bool) -> int:
         async def work(client: Client, group: str) -> int:
-            count = await client.admin.replay(topic, group, since=since, dry_run=dry_run)
+            count = await client.admin.replay(topic, group, since=since, dry_run=dry_run, **only)
             if dry_run:
-                await _print_replay_notes(client, topic, group, start, count)
+                await _print_replay_notes(client, topic, group, start, count, keys=only["keys"])
             return count
 
         return int(_with_queue(common, topic, group, work))
@@ -514,7 +584,9 @@ def replay(
     _print_count(common, topic, "replayed", count, dry_run=dry_run)
 
 
-async def _print_replay_notes(client: Client, topic: str, group: str, since: datetime, count: int) -> None:
+async def _print_replay_notes(
+    client: Client, topic: str, group: str, since: datetime, count: int, *, keys: list[bytes] | None
+) -> None:
     age_s = (datetime.now(UTC) - since).total_seconds()
     for queue in await client.admin.list_queues(topic):
         if queue.group == group and (ttl := queue.settings.ttl) and ttl < age_s:
@@ -526,6 +598,8 @@ async def _print_replay_notes(client: Client, topic: str, group: str, since: dat
             f"millpond: the replay fills the queue: {unfinished:,} unfinished messages, with a depth of"
             f" {described.depth:,}; sends will fail with QueueFull until workers catch up"
         )
+    if keys:
+        described = await client.admin.describe_queue(topic, group, keys=keys)
     if dead := described.dead:
         say(
             f"millpond: the queue keeps its {counted(dead, 'dead letter')};"
@@ -538,13 +612,20 @@ async def _print_replay_notes(client: Client, topic: str, group: str, since: dat
 @_OF_GROUP
 @_FILTERS
 @_CHANGES
+@click.option(
+    "--reorder-keys",
+    is_flag=True,
+    help="In an ordered queue, also redrive dead letters whose originals retention has deleted."
+    " They run alongside other messages of their keys.",
+)
 @common
 def redrive(
     common: CommonOptions, topic: str, *, group: str | None, message_id: str | None, **only: Any
 ) -> None:
     """Retry some or all dead letters by returning them to the queue.
 
-    Use `retry` for messages still awaiting a retry, and `replay` for finished messages.
+    In an ordered queue, each message takes its key's turn. Use `retry` for messages still awaiting a retry,
+    and `replay` for finished messages.
 
     Examples:
       millpond queue redrive emails
@@ -599,37 +680,51 @@ def purge(
 @command.command("pause")
 @click.argument("topic")
 @_OF_GROUP
+@_KEYS
 @common
-def pause(common: CommonOptions, topic: str, group: str | None) -> None:
+def pause(common: CommonOptions, topic: str, group: str | None, keys: list[bytes] | None) -> None:
     """Stop delivering messages to workers until `resume`. Workers finish their current messages.
+
+    --key needs a queue with `--order key`. A key can be paused before it has messages.
 
     Examples:
       millpond queue pause emails
+      millpond queue pause webhooks --key acme
     """
 
     async def work(client: Client, group: str) -> str:
-        await client.admin.pause_queue(topic, group)
+        await client.admin.pause_queue(topic, group, keys=keys)
         return group
 
-    _print_done(common, topic, _with_queue(common, topic, group, work), "paused")
+    _print_done(common, topic, _with_queue(common, topic, group, work), "paused", keys)
 
 
 @command.command("resume")
 @click.argument("topic")
 @_OF_GROUP
+@_KEYS
 @common
-def resume(common: CommonOptions, topic: str, group: str | None) -> None:
-    """Resume message delivery from a paused queue.
+def resume(common: CommonOptions, topic: str, group: str | None, keys: list[bytes] | None) -> None:
+    """Resume message delivery from a paused queue, or for paused keys.
+
+    With --key, a failed message that holds the key with --on-dead pause is skipped; `retry` runs it again
+    instead. Without --key, paused keys stay paused.
 
     Examples:
       millpond queue resume emails
+      millpond queue resume webhooks --key acme
     """
 
     async def work(client: Client, group: str) -> str:
-        await client.admin.resume_queue(topic, group)
+        await client.admin.resume_queue(topic, group, keys=keys)
+        settings = {each.group: each.settings for each in await client.admin.list_queues(topic)}
+        if (left := settings.get(group, QueueSettings())).paused:
+            say("millpond: the whole queue is still paused; resume it without --key")
+        elif left.paused_keys and not keys:
+            say(f"millpond: {counted(left.paused_keys, 'key')} still paused; see `millpond queue keys`")
         return group
 
-    _print_done(common, topic, _with_queue(common, topic, group, work), "resumed")
+    _print_done(common, topic, _with_queue(common, topic, group, work), "resumed", keys)
 
 
 @command.command("delete")
@@ -738,11 +833,15 @@ def _print_count(common: CommonOptions, topic: str, what: str, count: int, *, dr
         print(f"{what} {counted(count, 'message')}")
 
 
-def _print_done(common: CommonOptions, topic: str, group: str, what: str) -> None:
+def _print_done(
+    common: CommonOptions, topic: str, group: str, what: str, keys: list[bytes] | None = None
+) -> None:
     if common.as_objects:
-        common.print_object({"topic": topic, "group": group, what: True})
+        selection = {"keys": list(map(json_of, keys))} if keys else {}
+        common.print_object({"topic": topic, "group": group, what: True, **selection})
     else:
-        print(f"{what} queue {group} of {topic}")
+        which = f"{counted(len(set(keys)), 'key')} in " if keys else ""
+        print(f"{what} {which}queue {group} of {topic}")
 
 
 def _value_preview(value: bytes | None) -> str | None:
@@ -760,6 +859,7 @@ def _message_object(message: QueueMessage) -> dict[str, Any]:
         "attempts": message.attempts,
         "reason": message.reason,
         "due": message.due,
+        "waits_for": message.waits_for,
         "worker": message.worker,
         "topic": record.topic,
         "partition": record.partition,
