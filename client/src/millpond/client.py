@@ -115,7 +115,7 @@ class Client(Delivering):
         """The admin client, which manages topics, groups, queues, brokers and permissions."""
         from millpond.admin import Admin  # noqa: PLC0415 - much to load, and few programs need it
 
-        return Admin(self.connection)
+        return Admin(self.connection, lambda topic: self.table(topic, lazy=True))
 
     @property
     def receipts(self) -> Receipts:

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from millpond._core.admin.tolerance import FaultTolerance, fault_tolerance
 from millpond._core.backoff import Deadline
@@ -45,6 +45,7 @@ from millpond.admin.groups import GroupAdmin
 from millpond.admin.issuers import IssuerAdmin
 from millpond.admin.load import LoadAdmin
 from millpond.admin.queue_contents import QueueContents
+from millpond.admin.queue_contents._task_queues import JobReader
 from millpond.admin.queues import QueueAdmin
 from millpond.admin.rebalance import RebalanceAdmin
 from millpond.admin.rights import RightsAdmin
@@ -68,6 +69,9 @@ from millpond.wire.names import is_reserved_name
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.retention import check_retention
 from millpond.wire.timestamps import milliseconds
+
+if TYPE_CHECKING:
+    from millpond.lazy_table import LazyTable
 
 _PARTITIONS_DEFAULT: Final = 3
 OFFSETS_WAIT_SECONDS: Final = 5.0
@@ -258,8 +262,11 @@ class Admin(
     timeout.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(
+        self, connection: Connection, table: Callable[[str], LazyTable[bytes, bytes]] | None = None
+    ) -> None:
         self._connection = connection
+        self._job_reader = None if table is None else JobReader(self.scan_queue, table)
 
     async def create_topic(
         self,

@@ -30,6 +30,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.selections import PAGE, Selection, list_selected
 from millpond.admin.queue_contents import QueueContents
 from millpond.admin.queue_contents._search import STATES, QueueMessage, State, Stored, queue_message
+from millpond.admin.queue_contents._task_queues import check_job_order
 from millpond.consumer import Consumer
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
@@ -192,6 +193,8 @@ class ScanAdmin(QueueContents):
         """
         if action not in ("redrive", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is neither 'redrive' nor 'purge'")
+        records = list(records)
+        await check_job_order(self._job_reader, group, group, action, records)
         deadline = self._connection.deadline(timeout)
         seen = map(calls.Seen.of, records)
         if action == "redrive":

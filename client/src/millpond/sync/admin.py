@@ -1215,7 +1215,8 @@ class Admin:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
         InvalidConfig: `id` is not a message ID, or `limit` is below 1.
-        InvalidRequest: Some messages need `reorder_keys`. Nothing was redriven.
+        InvalidRequest: Some messages need `reorder_keys`, or are jobs of tasks with the same `order`
+            value. Nothing was redriven.
     """
     purge = _as_blocking(asyncio_admin.Admin.purge)
     """Discard a queue's messages by settling them unprocessed.
@@ -1245,6 +1246,8 @@ class Admin:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
         InvalidConfig: `state` is unknown, `id` is not a message ID, or `limit` is below 1.
+        InvalidRequest: The messages include a job of a task that later jobs with its `order` value wait
+            for.
     """
     add_viewer = _as_blocking(asyncio_admin.Admin.add_viewer)
     """Grant read-only access to all topics, groups and jobs.

@@ -20,6 +20,7 @@ from millpond.admin.queue_contents._search import (
     _FoundMessage,
     _MessageFilter,
 )
+from millpond.admin.queue_contents._task_queues import Chosen, check_job_order
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
@@ -105,7 +106,8 @@ class QueueChanges(QueueRedrive):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
             InvalidConfig: `id` is not a message ID, or `limit` is below 1.
-            InvalidRequest: Some messages need `reorder_keys`. Nothing was redriven.
+            InvalidRequest: Some messages need `reorder_keys`, or are jobs of tasks with the same `order`
+                value. Nothing was redriven.
         """
         timeout = in_seconds(timeout)
         wanted = self._make_filter(
@@ -114,6 +116,9 @@ class QueueChanges(QueueRedrive):
         selected = await self._selections(topic, ("dead",), wanted._replace(before=before))
         if dry_run:
             return await self._count(selected, wanted)
+        if limit != 1:
+            chosen = Chosen("dead", since, reason, wanted.keys, id, before)
+            await check_job_order(self._job_reader, topic, group, "redrive", chosen)
         found = await self._find_messages(selected, ("dead",), wanted)
         seen = (calls.Seen(each.key, each.listed.offset, each.listed.leader_epoch) for each in found)
         return await self._redrive(group, seen, wanted.deadline, reorders_keys=reorder_keys)
@@ -160,12 +165,17 @@ class QueueChanges(QueueRedrive):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
             InvalidConfig: `state` is unknown, `id` is not a message ID, or `limit` is below 1.
+            InvalidRequest: The messages include a job of a task that later jobs with its `order` value wait
+                for.
         """
         timeout = in_seconds(timeout)
         wanted = self._make_filter(
             group, since, reason, id, keys=keys, limit=limit, timeout=timeout, changes=not dry_run
         )
         wanted = wanted._replace(before=before)
+        if not dry_run:
+            chosen = Chosen(state, since, reason, wanted.keys, id, before)
+            await check_job_order(self._job_reader, topic, group, "purge", chosen)
         if state is None and (reason, keys, id, limit) == (None, None, None, None):
             return await self._purge_all(topic, wanted, dry_run=dry_run)
         states = STATES[:-1] if state is None else (_checked_state(state),)

@@ -17,6 +17,7 @@ from millpond._transport.admin import queues as settings
 from millpond._transport.admin import single_messages
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.queue_access import Access, is_permitted
+from millpond.admin.queue_contents._task_queues import JobReader
 from millpond.admin.queues import QueueAdmin, QueueListing
 from millpond.wire.errors import UnknownGroup
 from millpond.wire.jobs import is_queue_of_app
@@ -29,6 +30,7 @@ class QueueTopics(QueueAdmin):
     """Finds a queue and its topics, for the methods that work on its messages."""
 
     _includes_rate_topics = True
+    _job_reader: JobReader | None = None
 
     async def _require_queue(self, topic: str, group: str, deadline: Deadline) -> QueueListing:
         check_group_name(group)
