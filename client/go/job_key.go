@@ -62,8 +62,29 @@ func keyOf(name, template string, values map[string]any) (string, error) {
 	return digestOfParts(parts)
 }
 
+// pauseLabelMax is how many characters of an order value are stored to show that it is paused.
+const pauseLabelMax = 1000
+
 // orderKey returns the digest of a template with its values filled in, as order_of in _jobs/call.py does.
 func orderKey(template string, values map[string]any) (string, error) {
+	value, err := orderValue(template, values)
+	if err != nil {
+		return "", err
+	}
+	return digestOfParts([]any{value})
+}
+
+// pauseLabel returns a call's pause_label, as pause_label_of in _jobs/call.py does.
+func pauseLabel(template string, values map[string]any) (*string, error) {
+	value, err := orderValue(template, values)
+	if characters := []rune(value); len(characters) > pauseLabelMax {
+		value = string(characters[:pauseLabelMax])
+	}
+	return &value, err
+}
+
+// orderValue returns a template with its values filled in.
+func orderValue(template string, values map[string]any) (string, error) {
 	var text bytes.Buffer
 	end := 0
 	for _, at := range templateField.FindAllStringSubmatchIndex(template, -1) {
@@ -83,7 +104,7 @@ func orderKey(template string, values map[string]any) (string, error) {
 			return "", err
 		}
 	}
-	return digestOfParts([]any{text.String() + template[end:]})
+	return text.String() + template[end:], nil
 }
 
 // withoutWholeFloats turns each number such as 2.0 into an integer, so that both are one order value.

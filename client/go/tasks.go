@@ -54,6 +54,7 @@ type taskInfo struct {
 	Rate         *float64
 	Unique, Fair *string
 	Order        *string
+	OnFailed     string `json:"on_failed"`
 	Schemas      []declaredSchema
 }
 
@@ -75,7 +76,8 @@ type jobCall struct {
 	IsStrict    bool            `json:"is_strict,omitempty"`
 	Fair        string          `json:"fair,omitempty"`
 	Order       string          `json:"order,omitempty"`
-	Aliases     []string        `json:"aliases"` // of the task that started the job; nil if unknown
+	PauseLabel  *string         `json:"pause_label,omitempty"` // the order value that a failure pauses
+	Aliases     []string        `json:"aliases"`               // of the task that started the job; nil if unknown
 
 	// Only Python sets these.
 	Kind   string                   `json:"kind,omitempty"`
@@ -307,6 +309,9 @@ func (t taskInfo) call(arguments any, s sending) (jobCall, error) {
 	if t.Order != nil {
 		if call.Order, err = orderKey(*t.Order, t.withDefaults(decodeObject(encoded))); err != nil {
 			return jobCall{}, errorf(ErrInvalidArguments, "task %s gets no order value", t.Name).because(err)
+		}
+		if t.OnFailed == "pause" {
+			call.PauseLabel = must(pauseLabel(*t.Order, t.withDefaults(decodeObject(encoded))))
 		}
 	}
 	switch {

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import chats, failing_steps, ordered, outputs, steps, workflows
+from tests.sim.tasks import chats, failing_steps, ordered, outputs, paused, steps, workflows
 from tests.sim.tasks.mutants import (
     CHAT_MUTANTS,
     FAILING_STEP_MUTANTS,
     MUTANTS,
     ORDER_MUTANTS,
     OUTPUT_MUTANTS,
+    PAUSE_MUTANTS,
     STEP_MUTANTS,
     WORKFLOW_MUTANTS,
 )
@@ -59,6 +60,10 @@ def test_jobs_with_one_order_value_run_one_at_a_time_and_in_order():
     assert [(seed, broken) for seed in range(60) if (broken := ordered.report_of(seed).broken)] == []
 
 
+def test_no_job_passes_a_pause_or_a_failed_job_that_keeps_its_place():
+    assert [(seed, broken) for seed in range(40) if (broken := paused.report_of(seed).broken)] == []
+
+
 def test_readers_end_with_exactly_the_output_of_their_jobs():
     assert [(seed, broken) for seed in range(40) if (broken := outputs.report_of(seed).broken)] == []
 
@@ -69,6 +74,7 @@ STORIES = {
     workflows: WORKFLOW_MUTANTS,
     chats: CHAT_MUTANTS,
     ordered: ORDER_MUTANTS,
+    paused: PAUSE_MUTANTS,
     outputs: OUTPUT_MUTANTS,
 }
 

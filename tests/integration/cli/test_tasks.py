@@ -356,3 +356,14 @@ def test_a_list_selects_by_field_and_shows_who_waits_for_an_order(cli: Cli, name
         words = ("tasks", "list", name, "--field", "shop=acme", "--waiting")
         block_until(lambda: [it["id"] for it in cli.json(*words)] == [jobs[1].id])
         assert "order" in cli.text(*words).splitlines()[1]
+
+
+def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
+    shop[0].enqueue(1, 2)
+    cli.text("tasks", "pause", name, "--order", "acme")
+    assert "acme" in cli.text("tasks", "status", name)
+    (status,) = cli.json("tasks", "status", name)
+    assert status["paused_orders"] == [{"order": "acme", "failed_job": None, "is_requested": True}]
+    for was_paused in (True, False):
+        resumed = cli.json("tasks", "resume", name, "--order", "acme")
+        assert resumed == [{"order": "acme", "was_paused": was_paused, "skipped": None}]

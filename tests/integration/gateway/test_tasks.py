@@ -285,3 +285,37 @@ async def test_an_id_is_not_reused_for_other_work_unless_the_existing_job_is_kep
     assert [await status(1), await status(1, keep_existing=True)] == [400, accepted]
     assert await status(1, id=None, keep_existing=True) == 400
     assert (await call("GET", "/jobs/one")).json["arguments"]["a"] == 1
+
+
+async def test_an_order_value_is_paused_listed_and_resumed(cluster, gateway: Gateway, name):
+    def send(method, path, body=None):
+        return asyncio.to_thread(gateway.ok, method, f"/v1/apps/{name}{path}", body)
+
+    async def enqueue(divisor):
+        new = {"task": "book", "arguments": {"account": "a/b", "divisor": divisor}}
+        return (await send("POST", "/jobs", new))["id"]
+
+    async def has_failure():
+        return (await send("GET", "/paused"))["orders"][0]["failed_job"] is not None
+
+    with closing(App(name, bootstrap=cluster.bootstrap, timeout=60)) as app:
+
+        @app.task(name="book", order="{account}", on_failed="pause", retries=0)
+        def book(account: str, divisor: int) -> float:
+            return 1 / divisor
+
+        async with app.running():
+            first, second = await enqueue(0), await enqueue(1)
+            assert (await send("POST", "/pause?order=other"))["is_paused"]
+            await until(has_failure)
+            assert await send("GET", "/paused") == {
+                "orders": [
+                    {"order": "a/b", "failed_job": first, "is_requested": False},
+                    {"order": "other", "failed_job": None, "is_requested": True},
+                ],
+                "complete": True,
+            }
+            job = await send("GET", f"/jobs/{second}")
+            assert (job["order"], job["is_order_paused"], job["blocked_by"]) == ("a/b", True, first)
+            assert (await send("POST", "/resume?order=a%2Fb"))["skipped"] == first
+            assert (await send("GET", f"/jobs/{second}?wait=30"))["state"] == "done"

@@ -49,6 +49,8 @@ BODIES = {
     "/v1/apps/{app}/jobs": {"task": "mail"},
     "/v1/apps/{app}/jobs/{job}/messages": {"channel": "chat"},
     "/v1/apps/{app}/jobs/{job}/signals": {"name": "approved"},
+    "/v1/apps/{app}/pause": {"order": "acme"},
+    "/v1/apps/{app}/resume": {"order": "acme"},
     "/v1/groups/{group}/members/{member}/commit": {"done": "x"},
     "/v1/groups/{group}/offsets": {"topic": "orders", "to": "end"},
     "/v1/queues": {"topic": "orders", "group": "new"},

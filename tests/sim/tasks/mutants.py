@@ -30,7 +30,7 @@ from millpond.tasks._rules.locks import Lock
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.wire.job_index import JobIndex
-from tests.sim.tasks import chats, failing_steps, judge, ordered, outputs, steps, workflows
+from tests.sim.tasks import chats, failing_steps, judge, ordered, outputs, paused, steps, workflows
 
 
 class Mutant(NamedTuple):
@@ -176,6 +176,20 @@ ORDER_MUTANTS = {
     "a check drops a lent ticket": Mutant(ordered.LENT, ordering.turn, 'it.state == "lent"', "False"),
     "a ticket without a job stays": Mutant(
         ordered.ENDS, ordering.turn_answered, "_remove(change, key, command.ticket)", "pass"
+    ),
+}
+PAUSE_MUTANTS = {
+    "a purged job gives up its place": Mutant(
+        paused.NO_GAP, records.with_ticket_after_end, '("failed", "expired")', '("failed",)'
+    ),
+    "a job with its message ignores a pause": Mutant(
+        paused.STOPPED, records.lacks_turn, " or ticket.is_paused", ""
+    ),
+    "a pause is lost when the first job leaves": Mutant(
+        paused.STOPPED, ordering._unlinked, "paused_label=line.paused_label, ", ""
+    ),
+    "a line does not hear of a failure": Mutant(
+        paused.LISTED, ordering.turn, "if status.is_final else", "if False else"
     ),
 }
 

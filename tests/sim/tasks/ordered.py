@@ -35,17 +35,18 @@ NO_CYCLE = "no child is cancelled for a deadlock if all jobs take the values in 
 EMPTY = "a line leaves no key behind"
 LOCKED = "no job with a limit of 1 begins while another one waits in a step"
 CALM_MS = 1_500_000
+KEYS = ("order:", "ticket:", "paused:")
 
 
 @cache
-def the_app():
+def the_app(**options):
     app = App("hooks")
     apps.discard(app)
 
     def body(key: int = 0, depth: int = 0) -> None: ...
 
     for name in ("send", "close"):
-        app.task(name=name, order="{key}", retries=[1, 3, 1, 1], graceful_cancel=False)(body)
+        app.task(name=name, order="{key}", retries=[1, 3, 1, 1], graceful_cancel=False, **options)(body)
     app.task(name="between", retries=[1] * 50, graceful_cancel=False)(body)
     app.task(name="locked", limit=1, retries=[1] * 50, graceful_cancel=False)(body)
     return app
@@ -189,7 +190,7 @@ class Run(steps.Run):
             ttl = 10 if kind == "brief" else None
             calls = [self.call(jobs.port, "send", key, ttl=ttl) for _ in range(3 if kind == "batch" else 1)]
             if kind == "unaware":
-                await jobs.enqueue(replace(calls[0], order=""), is_named=False)
+                await jobs.enqueue(replace(calls[0], order="", pause_label=None), is_named=False)
                 return
             if kind == "batch":
                 planned = batches.plan(
@@ -241,17 +242,17 @@ class Run(steps.Run):
         for _ in range(CALM_MS // FAULTS_MS):
             world.run(FAULTS_MS)
             unfinished = [job for job, status in self.statuses.items() if not status.is_final]
-            keys = [key for key in world.port.owner.keys.names() if key.startswith(("order:", "ticket:"))]
+            keys = [key for key in world.port.owner.keys.names() if key.startswith(KEYS)]
             if not (unfinished or keys):
                 break
         require(not unfinished, ENDS, unfinished)
         require(not keys, EMPTY, keys)
 
 
-def report_of(seed, trace=None):
+def report_of(seed, trace=None, run=Run):
     with closing(World(seed, trace)) as world:
         try:
-            Run(world).play()
+            run(world).play()
         except Broken as broken:
             return Report(seed, broken.args, world.counts)
         return Report(seed, (), world.counts)

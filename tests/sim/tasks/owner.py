@@ -43,8 +43,8 @@ class Owners(MemoryOwner):
         self._world, self._partition = world, 0
         self._fresh, self._under_way, self._epoch = set(), set(), 0
         partitions = world.random.choice([1, PARTITIONS, PARTITIONS])
-        self._partition_of = lambda key: zlib.crc32(key.encode()) % partitions
-        self.keys.is_local = lambda key: self._partition_of(key) == self._partition
+        self.partition_of = lambda key: zlib.crc32(key.encode()) % partitions
+        self.keys.is_local = lambda key: self.partition_of(key) == self._partition
         world.start(self._keep_time())
 
     def catch_up(self):
@@ -61,7 +61,7 @@ class Owners(MemoryOwner):
     # --- commands ---------------------------------------------------------------------------------------
 
     def decide(self, given):
-        world, change, self._partition = self._world, self.change(), self._partition_of(given.key)
+        world, change, self._partition = self._world, self.change(), self.partition_of(given.key)
         answer, writes = decide(change, given), change.writes()
         if writes or not isinstance(given, Tick):
             world.note("owner", text_of(given), "->", text_of(answer))

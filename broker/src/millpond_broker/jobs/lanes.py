@@ -100,6 +100,9 @@ class Lanes:
     async def stop(self) -> None:
         await self._tasks.stop()
 
+    def feature_level(self) -> int:
+        return self._image().feature_level
+
     def name_of(self, lane: str) -> str:
         """Return the name of a lane's topic, which is also that of its group."""
         return f"{self._prefix}queue-{lane}"

@@ -36,6 +36,8 @@ NULL: Final = Raw(b"null")
 """JSON's null, which stands for a value that is absent or was left out."""
 ALL_ARGUMENTS: Final = "*"
 """The template that stands for all arguments of a call."""
+LABEL_CHARACTERS_MAX: Final = 1000
+"""How much of an order value is stored to show that it is paused. The value can be as long as arguments."""
 
 _TIME_MS_MAX: Final = 10**17
 _QUEUE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
@@ -188,6 +190,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """An earlier job with the same unique key. This job waits while that one undoes steps (rule J5)."""
     schedule: str = ""
     """For a periodic run that takes turns with others: the name of its schedule (rule J27)."""
+    pause_label: str | None = None
+    """With `on_failed="pause"`: the order value that the job's failure pauses, as it is shown (rule J28)."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.
@@ -283,6 +287,7 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
     overlap: Literal["allow", "skip"] = "allow"
     fair: str | None = None
     order: str | None = None
+    on_failed: Literal["continue", "pause"] = "continue"
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
@@ -460,6 +465,7 @@ def call_of(
         is_debounced=is_debounced,
         fair=fair,
         order=order_of(task, arguments),
+        pause_label=pause_label_of(task, arguments),
         aliases=task.aliases,
         defaulted=() if options.id is None else _defaulted(task, arguments),
     )
@@ -547,8 +553,25 @@ def order_of(task: TaskInfo, arguments: bytes) -> str:
     """Return a digest of the task's `order` with the values filled in, or "" if it has none. Raises
     InvalidArguments.
     """
+    value = order_value_of(task, arguments)
+    return "" if value is None else digest_of_order(value)
+
+
+def digest_of_order(value: str) -> str:
+    """Return the `order` of the jobs with this order value."""
+    return _digest([value])
+
+
+def pause_label_of(task: TaskInfo, arguments: bytes) -> str | None:
+    """Return a call's `pause_label`. Raises InvalidArguments."""
+    value = order_value_of(task, arguments) if task.on_failed == "pause" else None
+    return None if value is None else value[:LABEL_CHARACTERS_MAX]
+
+
+def order_value_of(task: TaskInfo, arguments: bytes) -> str | None:
+    """Return the task's `order` with the values filled in, if it has one. Raises InvalidArguments."""
     if task.order is None:
-        return ""
+        return None
     values = iter(_values_of(task, task.order, arguments))
     text = ""
     for literal, field, _, _ in Formatter().parse(task.order):
@@ -556,7 +579,7 @@ def order_of(task: TaskInfo, arguments: bytes) -> str:
         if field is not None:
             value = next(values)
             text += value if isinstance(value, str) else comparable(encode(value)).decode()
-    return _digest([text])
+    return text
 
 
 def lent_line(line: str, lender: str) -> str:

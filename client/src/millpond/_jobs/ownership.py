@@ -118,6 +118,12 @@ class Ticket(Struct, frozen=True, omit_defaults=True):
     """A spent ticket is `lent` while descendants of its job may still be using its turn."""
     home: str = ""
     """The state topic in which the ticket became first. In a restored copy, the line has to confirm that."""
+    is_paused: bool = False
+    """Whether the line has said that it is paused, so that the job must not begin although it is first."""
+    is_kept: bool = False
+    """Whether the job has kept this ticket through a failure (rule J28)."""
+    revision: int = 0
+    """The latest `Line.revision` that the job has heard of or asked for. An older `Turn` does not count."""
 
 
 class Owned(Struct, frozen=True, omit_defaults=True):
@@ -151,7 +157,9 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     grant: str = ""
     """Names this job's hold on its unique key, until that is freed."""
     ticket: Ticket | None = None
-    """Only an unfinished job has one. Unless it is first, the job is asleep, and has no `wake_ms`."""
+    """An ended job has one only if it `is_kept`. Unless it is first, an unfinished job is asleep, and has no
+    `wake_ms`.
+    """
     spent_tickets: tuple[Ticket, ...] = ()
     """Tickets that the job has given up, and that are still to be taken out of their lines."""
     stale: tuple[MessageName, ...] = ()

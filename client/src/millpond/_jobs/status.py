@@ -306,7 +306,12 @@ class Status(Struct, frozen=True, omit_defaults=True):
     def awaited_line(self) -> str:
         """The line in which the job waits for its turn, if it does (rule J21)."""
         ticket = None if self.owned is None else self.owned.ticket
-        return "" if ticket is None or ticket.state == "first" else ticket.line
+        return "" if ticket is None or ticket.state == "first" or self.is_final else ticket.line
+
+    @property
+    def keeps_place(self) -> bool:
+        """Whether the job has ended without a result, and pauses its line until it is retried or skipped."""
+        return self.is_final and self.owned is not None and self.owned.ticket is not None
 
     @property
     def awaits_batch(self) -> bool:
@@ -347,7 +352,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
         """
         if self.finished_ms is None or not self.is_final:
             return NEVER_MS
-        if self.phase == "failed":
+        if self.phase == "failed" or self.keeps_place:
             return NEVER_MS
         if self.phase != "done":
             member = self.call.member
@@ -580,9 +585,9 @@ class ChildInfo:
 class JobInfo(AsDict):
     """A snapshot of a job's status.
 
-    `waits_for`, `why`, `steps`, `unread_messages`, `unread_channels`, `children` and `unfinished_children`
-    take extra requests, so `Job.info` and `TaskAdmin.info` set them, but job lists do not. A list
-    sets `waits_for` only if it is `"order"`.
+    `waits_for`, `why`, `steps`, `unread_messages`, `unread_channels`, `children`, `unfinished_children`,
+    `order`, `is_order_paused` and `blocked_by` take extra requests, so `Job.info` and `TaskAdmin.info` set
+    them, but job lists do not. A list sets `waits_for` only if it is `"order"`.
 
     If the queue cannot be read within five seconds, `why` says so and `waits_for` is `None`. The number of
     jobs ahead in `why` is an estimate: it counts jobs with a higher priority, and older jobs with the same
@@ -642,6 +647,14 @@ class JobInfo(AsDict):
     """The total number of unfinished child jobs."""
     is_ordered: bool = False
     """Whether the job has an `order` value."""
+    order: str | None = field(default=None, compare=False)
+    """The order value of a job that holds it or waits for it. It can be `None` if no worker has declared the
+    task with the template that the job was enqueued with.
+    """
+    is_order_paused: bool = field(default=False, compare=False)
+    """Whether that value is paused, by request or by a failed job."""
+    blocked_by: str | None = field(default=None, compare=False)
+    """The ID of the job that holds that value, if it is another job."""
 
     @property
     def is_final(self) -> bool:

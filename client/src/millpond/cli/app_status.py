@@ -12,7 +12,7 @@ from millpond._jobs.call import TaskInfo
 from millpond._jobs.status import time_of
 from millpond.cli.job_text import last_error, time_text
 from millpond.cli.output import print_table, printable
-from millpond.tasks import STATES, AppQueue, JobInfo, State, TaskAdmin
+from millpond.tasks import STATES, AppQueue, JobInfo, PausedOrder, State, TaskAdmin
 from millpond.tasks._rules.skips import read_skips
 from millpond.tasks._rules.ticks import next_run, times_of
 from millpond.tasks.admin import JobCalls
@@ -20,6 +20,8 @@ from millpond.wire.as_dict import AsDict
 
 COUNTED_MAX: Final = 10_000
 """How many messages are read in each state of a queue. The rest is estimated."""
+PAUSED_MAX: Final = 100
+"""How many paused order values are listed."""
 RUNS_READ: Final = 10
 """How many of a periodic task's newest jobs are searched for one with an outcome."""
 
@@ -79,6 +81,7 @@ class AppStatus(AsDict):
     workers: list[WorkerStatus] | None
     periodic: list[PeriodicStatus]
     skipped: dict[str, int]
+    paused_orders: list[PausedOrder]
 
 
 async def status_of(app: str, tasks: JobCalls) -> AppStatus:
@@ -100,9 +103,9 @@ async def status_of(app: str, tasks: JobCalls) -> AppStatus:
             last = await _last_run(tasks, task, skipped_at, has_backlog=has_backlog)
             periodic.append(PeriodicStatus(task.name, task.cron, task.every, task.timezone, next_at, last))
     listed = _workers_of(queues) if isinstance(tasks, TaskAdmin) else None
-    return AppStatus(
-        app, list(counted.values()), listed, periodic, {task: each.count for task, each in skips.items()}
-    )
+    skipped = {task: each.count for task, each in skips.items()}
+    paused = await tasks.paused_orders(limit=PAUSED_MAX)
+    return AppStatus(app, list(counted.values()), listed, periodic, skipped, paused)
 
 
 def _workers_of(queues: Sequence[AppQueue]) -> list[WorkerStatus]:
@@ -166,6 +169,14 @@ def print_status(status: AppStatus) -> None:
             if queue.workers == 0 and (queue.counts["queued"] or queue.counts["retrying"]):
                 name = printable(queue.name)
                 print(f"no worker takes the jobs of the queue {name}; start one with --queues {name}")
+    if status.paused_orders:
+        print()
+        paused = [
+            (it.order, "yes" if it.is_requested else "no", it.failed_job) for it in status.paused_orders
+        ]
+        print_table(["PAUSED ORDER", "REQUESTED", "FAILED JOB"], paused)
+        if len(paused) == PAUSED_MAX:
+            print(f"only {PAUSED_MAX} paused order values are listed")
     if status.periodic:
         print()
         print_table("PERIODIC WHEN NEXT LAST AT JOB ERROR".split(), [_row_of(it) for it in status.periodic])

@@ -47,6 +47,7 @@ from millpond.tasks._raised import Deadlock, InvalidMessage, JobCancelled, Signa
 from millpond.tasks._rules.filters import JobFilter, failure_kind
 from millpond.tasks._rules.jobs import Enqueued
 from millpond.tasks._rules.output_reading import OutputItem
+from millpond.tasks._rules.pauses import PausedOrder
 from millpond.tasks._rules.schedules import ScheduleInfo
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._steps.api import StepCalls
@@ -88,6 +89,7 @@ __all__ = [
     "JobOutput",
     "OutputItem",
     "Parameter",
+    "PausedOrder",
     "Prepared",
     "Progress",
     "ScannedJob",

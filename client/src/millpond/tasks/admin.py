@@ -31,12 +31,14 @@ from millpond.tasks._body_sends import (
 from millpond.tasks._demand import AppDemand, demand_of_app
 from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue, described_queue
+from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.describing import with_steps
 from millpond.tasks._rules.filters import JobFilter, is_chosen, states_for
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
 from millpond.tasks._rules.listing import LIST_MAX, count_jobs, count_waiting, list_jobs
-from millpond.tasks._rules.releases import declared_task, declared_tasks
+from millpond.tasks._rules.pauses import PausedOrder, pause_order, paused_orders, resume_order
+from millpond.tasks._rules.releases import declared_task
 from millpond.tasks._rules.schedules import (
     ScheduleInfo,
     find_schedules,
@@ -461,6 +463,45 @@ class JobCalls:
         if action == "retry":
             return await self.retry_many(ids)
         return sum(await for_each(self._jobs.port, ids, cancel))
+
+    async def pause(self, *, order: str) -> None:
+        """Pause an order value, so that its jobs wait until it is resumed.
+
+        No attempt starts after this returns. A running attempt continues, and so do the children that run
+        within its turn. The value need not have any jobs yet. Waiting jobs occupy no worker.
+
+        Args:
+            order: The filled-in template, such as `"acme"` for `order="{customer}"`.
+
+        Raises:
+            InvalidConfig: `order` is not a string, or not all brokers have been upgraded.
+        """
+        await pause_order(self._jobs.port, order)
+
+    async def resume(self, *, order: str) -> PausedOrder | None:
+        """Resume an order value, and skip the failed job that has paused it, if there is one.
+
+        To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
+        end of its order.
+
+        Args:
+            order: The filled-in template, such as `"acme"` for `order="{customer}"`.
+
+        Returns:
+            The pause that was lifted, or `None` if the value was not paused.
+
+        Raises:
+            InvalidConfig: `order` is not a string.
+        """
+        return await resume_order(self._jobs.port, order)
+
+    async def paused_orders(self, *, limit: int = 1000) -> list[PausedOrder]:
+        """List the paused order values, sorted by value.
+
+        Args:
+            limit: Maximum number of values to return. If more are paused, the choice is arbitrary.
+        """
+        return await paused_orders(self._jobs.port, limit)
 
     async def purge_failed(self, *, queue: str | None = None) -> int:
         """Discard the dead letters of failed jobs.

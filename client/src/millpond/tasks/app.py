@@ -31,6 +31,7 @@ from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import checked_names, import_all
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
+from millpond.tasks._rules.pauses import PausedOrder, pause_order, resume_order
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import Sending, abegin_sends, begin_sends, send_prepared, tasks_of
 from millpond.tasks.admin import JobCalls
@@ -310,6 +311,9 @@ class App:
             order: A key template such as `"{customer}"`. Jobs with the same value run one at a time, in the
                 order of their enqueues, including their retries and waits. The value is the filled-in
                 template, and all tasks of the app share it.
+            on_failed: What happens to the later jobs with its `order` value when a job fails or expires. With
+                `"continue"`, the default, they run. With `"pause"`, they wait until the job is retried, which
+                runs it first, or until `resume` skips it.
             cron: A five-field cron expression that runs the task periodically, without arguments.
             timezone: The time zone for `cron`, as a name or a `ZoneInfo`. Defaults to UTC, and to
                 `TIME_ZONE` for the app of a Django project.
@@ -399,6 +403,7 @@ class App:
                 key.
             fair: A key template. Waiting jobs take turns by key, in the task's entire queue.
             order: A key template. Jobs with the same value run one at a time, in the order of their enqueues.
+            on_failed: `"pause"` makes the later jobs with its `order` value wait when a job fails or expires.
 
         Returns:
             The `BulkTask`, or a decorator that creates it if only options are given.
@@ -605,6 +610,68 @@ class App:
             ),
             repeats=True,
         )
+
+    def pause(self, *, order: str) -> None:
+        """Pause an order value, so that its jobs wait until it is resumed.
+
+        No attempt starts after this returns. A running attempt continues, and so do the children that run
+        within its turn. The value need not have any jobs yet. Waiting jobs occupy no worker.
+
+        Args:
+            order: The filled-in template, such as `"acme"` for `order="{customer}"`.
+
+        Raises:
+            InvalidConfig: `order` is not a string, or not all brokers have been upgraded.
+        """
+        self.session.call(lambda jobs: pause_order(jobs.port, order), repeats=True)
+
+    async def apause(self, *, order: str) -> None:
+        """Pause an order value, so that its jobs wait until it is resumed.
+
+        No attempt starts after this returns. A running attempt continues, and so do the children that run
+        within its turn. The value need not have any jobs yet. Waiting jobs occupy no worker.
+
+        Args:
+            order: The filled-in template, such as `"acme"` for `order="{customer}"`.
+
+        Raises:
+            InvalidConfig: `order` is not a string, or not all brokers have been upgraded.
+        """
+        await self.session.acall(lambda jobs: pause_order(jobs.port, order), repeats=True)
+
+    def resume(self, *, order: str) -> PausedOrder | None:
+        """Resume an order value, and skip the failed job that has paused it, if there is one.
+
+        To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
+        end of its order.
+
+        Args:
+            order: The filled-in template, such as `"acme"` for `order="{customer}"`.
+
+        Returns:
+            The pause that was lifted, or `None` if the value was not paused.
+
+        Raises:
+            InvalidConfig: `order` is not a string.
+        """
+        return self.session.call(lambda jobs: resume_order(jobs.port, order))
+
+    async def aresume(self, *, order: str) -> PausedOrder | None:
+        """Resume an order value, and skip the failed job that has paused it, if there is one.
+
+        To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
+        end of its order.
+
+        Args:
+            order: The filled-in template, such as `"acme"` for `order="{customer}"`.
+
+        Returns:
+            The pause that was lifted, or `None` if the value was not paused.
+
+        Raises:
+            InvalidConfig: `order` is not a string.
+        """
+        return await self.session.acall(lambda jobs: resume_order(jobs.port, order))
 
     async def call_admin(self, work: Callable[[JobCalls], Coroutine[Any, Any, R]]) -> R:
         """Run `TaskAdmin` methods on this app's own cluster or directory.

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import Pause, TaskCall, key_of, order_of
+from millpond._jobs.call import Pause, TaskCall, key_of, order_of, pause_label_of
 from millpond._jobs.control_messages import purpose_of
 from millpond._jobs.status import Progress, Status
 from millpond.tasks._raised import Deadlock
@@ -84,14 +84,21 @@ def _take_limits(lease: Lease, task: Task[Any, Any], call: TaskCall) -> bool:
     return slot is None or _take(lease, slot)
 
 
-def _corrections(task: Task[Any, Any], call: TaskCall) -> tuple[str, str]:
-    """Return the `order` and the `lane` of a job's `Begin`. Each is empty unless the call differs from what
-    its task needs (rules J21 and J22). Raises InvalidArguments.
+def _corrections(task: Task[Any, Any], call: TaskCall) -> tuple[str, str, str | None]:
+    """Return the `order`, the `lane` and the `pause_label` of a job's `Begin`. Each is empty unless the call
+    differs from what its task needs (rules J21, J22 and J28). Raises InvalidArguments.
     """
     order = "" if call.order else order_of(task.info, bytes(call.arguments))
     lane = task._lane  # noqa: SLF001 - it is not for programs
     is_outside_lock = task.settings.has_lock and call.lane != lane
-    return order, lane if is_outside_lock else ""
+    pause_label = None
+    lacks_label = task.info.on_failed == "pause" and call.pause_label is None
+    if lacks_label and call.order in (
+        "",
+        order_of(task.info, bytes(call.arguments)),
+    ):  # not an older template
+        pause_label = pause_label_of(task.info, bytes(call.arguments))
+    return order, lane if is_outside_lock else "", pause_label
 
 
 def _lock_of(attempts: Attempts, task: Task[Any, Any], call: TaskCall) -> Lock | None:
@@ -199,12 +206,13 @@ async def attempt(
     task = app.find_task(call.task)
     outcome = None if task is not None else _outcome_without_task(call)  # set early if the job cannot run
     order = lane = ""
+    pause_label = None
     lock = None
     try:
         if task is not None:
             if not _take_limits(lease, task, call):
                 return None
-            order, lane = _corrections(task, call)
+            order, lane, pause_label = _corrections(task, call)
             lock = _lock_of(attempts, task, call)
         has_gone_back = bool(lock or call.follows) and await attempts.must_wait(call, lease, lock)
     except (InvalidArguments, Deadlock) as error:
@@ -222,7 +230,9 @@ async def attempt(
     delivery = attempts.delivery_of(call, lease, trace, is_graceful=is_graceful or task is None)
     admission: Admission | None = Admission(delivery)
     if lacks_retries or order or lane or needs_status(call, lease):
-        admission = await attempts.admit(delivery, lease, lacks_retries=lacks_retries, order=order, lane=lane)
+        admission = await attempts.admit(
+            delivery, lease, lacks_retries=lacks_retries, order=order, lane=lane, pause_label=pause_label
+        )
     if admission is None:
         return None
     if may_have_run:

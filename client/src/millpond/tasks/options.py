@@ -66,6 +66,7 @@ class _CommonOptions(TypedDict, total=False):
     rate: float | tuple[float, str]
     fair: str
     order: str
+    on_failed: Literal["continue", "pause"]
 
 
 class TaskOptions(_CommonOptions, ScheduleOptions, total=False):
@@ -215,11 +216,23 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
         rate=rate,
         fair=fair,
         order=order,
+        on_failed=_on_failed_of(options),
         cron=cron,
         every=every,
         timezone=timezone,
         overlap="skip" if options.get("overlap") == "skip" else "allow",
     )
+
+
+def _on_failed_of(options: TaskOptions) -> Literal["continue", "pause"]:
+    on_failed = options.get("on_failed", "continue")
+    if on_failed not in ("continue", "pause"):
+        raise InvalidConfig(key="on_failed", reason=f"{on_failed!r} is not 'continue' or 'pause'")
+    if "on_failed" in options and options.get("order") is None:
+        raise InvalidConfig(
+            key="on_failed", reason="needs order=, because it applies to the job's order value"
+        )
+    return on_failed
 
 
 def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[str | None, float | None, str]:

@@ -14,3 +14,5 @@ PREVIOUS_LEVEL: Final = 27
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
 PAUSED_KEYS_LEVEL: Final = 28
 """A queue can have paused keys, and the settings `on_dead` and `depth_per_key`."""
+ORDER_PAUSES_LEVEL: Final = 28
+"""The order values of tasks can be paused (rule J28)."""

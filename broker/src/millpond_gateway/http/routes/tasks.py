@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -71,6 +71,7 @@ class DeclaredTask(msgspec.Struct, kw_only=True):
     rate: float | None
     fair: str | None
     order: str | None
+    on_failed: Literal["continue", "pause"]
     cron: str | None
     every: float | None
     timezone: str
@@ -213,6 +214,11 @@ class Job(msgspec.Struct, kw_only=True):
     unread_channels: Annotated[dict[str, int], msgspec.Meta(description="The same by channel.")]
     children: Annotated[list[JobChild], msgspec.Meta(description="The first five that have not ended.")]
     unfinished_children: Annotated[int, msgspec.Meta(description="How many have not ended. 0 in lists.")]
+    order: Annotated[
+        str | None, msgspec.Meta(description="The value that it holds or awaits. Null in lists.")
+    ]
+    is_order_paused: Annotated[bool, msgspec.Meta(description="Whether that value is paused.")]
+    blocked_by: Annotated[str | None, msgspec.Meta(description="The other job that holds that value.")]
 
 
 class ListJobs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -579,6 +585,9 @@ def job_of(info: JobInfo) -> Job:
         unread_channels=dict(info.unread_channels),
         children=msgspec.convert(info.children, list[JobChild], from_attributes=True),
         unfinished_children=info.unfinished_children,
+        order=info.order,
+        is_order_paused=info.is_order_paused,
+        blocked_by=info.blocked_by,
     )
 
 

@@ -7,7 +7,7 @@ a `Change`, and returns the answer. What has to happen elsewhere follows from th
 - `commands` has all commands and answers, and `machine` the table of their handlers.
 - `starting` and `unique` make a job, `running` has what workers do with it, and `finalizing` ends it.
 - `steps` and `channels` keep a job's history, and `batches` counts the jobs that it waits for.
-- `ordering` keeps the jobs with one `order` value in order.
+- `ordering` keeps the jobs with one `order` value in order, and `pausing` pauses such a value.
 - `output` keeps what a job emits.
 - `records` has the transitions that these share. Its functions return a new `Status`; only `save` writes.
 - `catalog` lists jobs.

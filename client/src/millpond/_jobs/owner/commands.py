@@ -23,7 +23,8 @@ from millpond._jobs.outcomes import ReportedOutcome
 from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
-from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
+from millpond.wire.errors import ERRORS, ErrorCode, InvalidConfig, MillpondError
+from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
 from millpond.wire.jobs import LINE
 
 CUT: Final = Raw(b'"cut"')
@@ -219,6 +220,33 @@ class ListJobs(_Command, frozen=True):
     before: Position | None = None
 
 
+class SetPaused(_Command, frozen=True):
+    """Pause or resume an order value (rule J28). `job` is the name of the value's line."""
+
+    label: str | None
+    """The value as it is shown. None resumes it."""
+
+    @property
+    def key(self) -> str:
+        return LINE + self.job
+
+
+class Skip(_Command, frozen=True):
+    """Make a failed job give up the ticket that it has kept, unless it was retried since.
+
+    `retries` is that of its record, as the caller has read it.
+    """
+
+    ticket: str
+    retries: int
+
+
+class ListPaused(_Command, frozen=True):
+    """Name the paused lines of a partition that follow `after`. `job` is any id of the partition."""
+
+    after: str = ""
+
+
 # --- of workers -----------------------------------------------------------------------------------------
 
 
@@ -249,6 +277,8 @@ class Begin(_Command, frozen=True):
     """The order value of a job whose caller did not know that its task has one (rule J21)."""
     lane: str = ""
     """The lane of a task with a limit of 1, if the job's message is in another one (rule J22)."""
+    pause_label: str | None = None
+    """That of a job whose caller did not know that its task has `on_failed="pause"` (rule J28)."""
 
 
 class Store(_Command, frozen=True):
@@ -386,7 +416,9 @@ class _LineCommand(_Command, frozen=True):
 
 
 class Join(_LineCommand, frozen=True):
-    """Add a job's ticket at the end of a line."""
+    """Add a job's ticket at the end of a line. `revision` is that of the ticket."""
+
+    revision: int = 0
 
 
 class Leave(_LineCommand, frozen=True):
@@ -398,9 +430,11 @@ class Reclaim(_LineCommand, frozen=True):
 
 
 class Turn(_Command, frozen=True):
-    """Tell a job that this ticket is the first of its line."""
+    """Tell a job that this ticket is the first of its line, and whether that line is paused."""
 
     ticket: str
+    revision: int = 0
+    is_paused: bool = False
 
 
 class Offer(_Command, frozen=True):
@@ -436,13 +470,31 @@ class MemberEnded(_Command, frozen=True):
     entry: Entry | None = None
 
 
-Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs
-OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
+Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs | ListPaused
+OfCaller: TypeAlias = (
+    Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep | SetPaused | Skip
+)
 OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish | HandOver
 OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
 Command: TypeAlias = (
     OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded | Join | Leave | Reclaim | Turn
 )
+
+
+def check_level(command: Command, level: int) -> None:
+    """Raise InvalidConfig if an owner of this feature level would not understand all of a command."""
+    if level >= ORDER_PAUSES_LEVEL:
+        return
+    if isinstance(command, SetPaused | Skip | ListPaused):
+        raise needs_upgrade("pause")
+    parts = (command, getattr(command, "call", None), getattr(command, "successor", None))
+    if any(getattr(part, "pause_label", None) is not None for part in parts):
+        raise needs_upgrade("on_failed")
+
+
+def needs_upgrade(key: str) -> InvalidConfig:
+    """Return the error for an option that the cluster's feature level does not have."""
+    return InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
 
 
 # --- answers --------------------------------------------------------------------------------------------
@@ -616,6 +668,19 @@ class Vacated(_Answer, frozen=True):
     """Whether the job still undoes its steps, so that the next job with its key has to wait."""
 
 
+class Halted(_Answer, frozen=True):
+    """The job has failed, and keeps its ticket. `label` is its `pause_label`."""
+
+    label: str
+
+
+class PausedLines(_Answer, frozen=True):
+    """The names of some paused lines."""
+
+    lines: tuple[str, ...]
+    has_more: bool
+
+
 class Watched(_Answer, frozen=True):
     """The job will tell its watcher of its end. If it has `ended`, it is about to."""
 
@@ -644,6 +709,8 @@ Answer: TypeAlias = (
     | Unchecked
     | Vacated
     | Watched
+    | Halted
+    | PausedLines
 )
 
 decode_command: Final[Callable[[bytes], Command]] = json.Decoder(Command).decode

@@ -22,6 +22,7 @@ from millpond._jobs.owner import (
     finalizing,
     ordering,
     output,
+    pausing,
     running,
     starting,
     unique,
@@ -221,12 +222,14 @@ def checks_for(change: Change, key: str) -> list[Effect]:
     if key.startswith(LINE):
         return ordering.effects_of_line(change, key, is_check=True)
     status = load(change, key.removeprefix(JOB))
-    if status is None or status.is_final:
+    if status is None:
+        return []
+    if (status.awaited_line or status.keeps_place) and (ticket := owned_of(status).ticket):
+        return [joining(status.call, ticket)]
+    if status.is_final:
         return []
     if status.has_message:
         return [Find(message_name(status), status.stamp)]
-    if status.awaited_line and (ticket := owned_of(status).ticket):
-        return [joining(status.call, ticket)]
     return batches.checks_of(change, status)
 
 
@@ -477,6 +480,9 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Leave: ordering.leave,
     c.Reclaim: ordering.reclaim,
     c.Turn: ordering.turn,
+    c.SetPaused: pausing.set_paused,
+    c.Skip: pausing.skip,
+    c.ListPaused: pausing.list_paused,
     c.Begin: running.begin,
     c.Store: running.store,
     c.Emit: running.emit,

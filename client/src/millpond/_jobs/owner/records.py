@@ -64,7 +64,7 @@ def is_closed(status: Status) -> bool:
 
 def save(change: Change, status: Status) -> Status:
     """Write a status with its mark, and return the status as it is stored. The record does not expire while
-    the owner still has something to do for it.
+    the owner still has something to do for it, or while the job keeps its place in a line.
     """
     if status.has_history_inside and change.has(HEAD + run_of(status.call)):  # it is a key of its own again
         status = with_owned(status, journal=NULL)
@@ -81,7 +81,7 @@ def save(change: Change, status: Status) -> Status:
         value = put_of(status, 0, change.now_ms).value or b""
         stored = decode_status(value)
         effects, _ = effects_of(change, stored)
-    ttl_ms = kept_ms(status, change.now_ms) if due_ms == NEVER_MS else None
+    ttl_ms = kept_ms(status, change.now_ms) if due_ms == NEVER_MS and not status.keeps_place else None
     change.add(Write(JOB + status.call.id, value, ttl_ms, _mark_of(change, status, due_ms), stored, effects))
     return status
 
@@ -98,10 +98,10 @@ def _mark_of(change: Change, status: Status, due_ms: int) -> Mark | None:
     if status.phase == "done" and due_ms == NEVER_MS:  # it is closed, since it has no effects and no edit
         return None
     waits_for_other_jobs = owned.stage == "asleep" and owned.has_groups
-    line = status.awaited_line
+    line = owned.ticket.line if owned.ticket is not None and owned.ticket.state != "first" else ""
     waits_for_other_owner = bool(line) and not change.partition.is_local(LINE + line)
     depends_on_others = owned.stage == "sent" or waits_for_other_jobs or waits_for_other_owner
-    is_checked = depends_on_others and not status.is_final
+    is_checked = waits_for_other_owner if status.is_final else depends_on_others
     return Mark(True, is_checked, due_ms, status.is_tentative)
 
 
@@ -185,6 +185,9 @@ def line_of(status: Status) -> str:
     """Name the line of a job with an order. While a job with the same value waits for this one, it has lent
     its turn to a line of its descendants.
     """
+    ticket = owned_of(status).ticket
+    if ticket is not None and ticket.is_kept:  # even if its parent no longer waits for it
+        return ticket.line
     call = status.call
     lender = call.lenders.get(call.order)
     watchers = owned_of(status).watchers
@@ -200,7 +203,7 @@ def lacks_turn(change: Change, status: Status) -> bool:
     ticket = owned_of(status).ticket
     if ticket is None or ticket.line != line_of(status):
         return True
-    return ticket.state != "first" or ticket.home != change.partition.home
+    return ticket.state != "first" or ticket.is_paused or ticket.home != change.partition.home
 
 
 def _in_line(change: Change, status: Status) -> Status:
@@ -210,9 +213,23 @@ def _in_line(change: Change, status: Status) -> Status:
     if ticket is None or ticket.line != line:
         status = without_ticket(status)
         ticket = Ticket(line, change.new_id())
-    return with_owned(
-        status, stage="asleep", wake_ms=None, is_refusable=False, ticket=Ticket(line, ticket.id)
-    )
+    return with_owned(status, stage="asleep", wake_ms=None, is_refusable=False, ticket=_rejoining(ticket))
+
+
+def _rejoining(ticket: Ticket) -> Ticket:
+    """Return a ticket that makes its line ask the job again. After a failure or a retry, the line must not
+    believe the job's earlier answers, so the ticket gets a new revision.
+    """
+    return replace(ticket, state="joining", home="", revision=ticket.revision + ticket.is_kept)
+
+
+def with_ticket_after_end(status: Status) -> Status:
+    """Let an ended job leave its line, unless its failure pauses that line (rule J28)."""
+    ticket = owned_of(status).ticket
+    has_failed = status.phase in ("failed", "expired") or status.fatal_error is not None
+    if ticket is None or status.call.pause_label is None or not has_failed:
+        return without_ticket(status)
+    return with_owned(status, ticket=_rejoining(replace(ticket, is_kept=True)))
 
 
 def without_ticket(status: Status) -> Status:
@@ -221,7 +238,7 @@ def without_ticket(status: Status) -> Status:
     if owned is None or owned.ticket is None:
         return status
     spent = owned.ticket
-    if status.has_steps and spent.state == "first":
+    if status.has_steps:  # a paused or failed job may have had the turn, although it is not `first` now
         spent = replace(spent, state="lent")
     return with_owned(status, ticket=None, spent_tickets=(*owned.spent_tickets, spent))
 

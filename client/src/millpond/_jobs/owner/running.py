@@ -201,6 +201,7 @@ def begin(change: Change, command: Begin) -> Answer:
         return Overtaken()
     # A repeat of the command may come while the body runs, and must not end the job.
     is_repeat = status.holder_id == delivery.id
+    status = _with_pause_label(status, command)
     if not is_repeat and (final := _ended_before_start(change, status, command)):
         return _with_unread(change, end(change, final))
     if not is_repeat and (put_back := _put_back(change, status, command)):
@@ -221,6 +222,13 @@ def begin(change: Change, command: Begin) -> Answer:
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
     return Admitted(stored and without_values(stored), first_page(change, status))
+
+
+def _with_pause_label(status: Status, command: Begin) -> Status:
+    """Give a job the `on_failed="pause"` that its caller did not know of (rule J28)."""
+    if command.pause_label is None or status.call.pause_label is not None:
+        return status
+    return replace(status, call=replace(status.call, pause_label=command.pause_label))
 
 
 def _put_back(change: Change, status: Status, command: Begin) -> Status | None:
@@ -544,6 +552,7 @@ def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
         priority=successor.priority,
         fair=successor.fair,
         order=successor.order,
+        pause_label=successor.pause_label,
         keep_ms=successor.keep_ms,
         expires_ms=expires_ms,
         due_ms=due_ms,

@@ -167,7 +167,7 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
         if not is_late_edit and _stands_for(change, status, call, request):
             return _found_by_id(change, status, call, request)
         # From here on, the new job replaces the record of an ended one.
-        if status.owned is not None and owed_effects(status, status.owned):
+        if not _is_ready_for_replacement(change, status):
             return Later()
         if is_late_edit:
             _note(change, call, request, Accepted(call.id))
@@ -180,6 +180,15 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     if is_undecided(load(change, call.id) or Status(call)):
         return Later()
     return Accepted(call.id, is_new=True)
+
+
+def _is_ready_for_replacement(change: Change, status: Status) -> bool:
+    """Whether an ended job has no effects left. One that has kept its place gives that up first, since the
+    debounced call that replaces it does its work (rule J28).
+    """
+    if status.keeps_place:
+        status = save(change, without_ticket(status))
+    return status.owned is None or not owed_effects(status, status.owned)
 
 
 def _has_other_task(status: Status, call: TaskCall, request: Request) -> bool:

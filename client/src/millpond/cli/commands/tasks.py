@@ -183,7 +183,7 @@ _waiting: Final = click.option(
 @click.argument("app", required=False)
 @common
 def status(common: CommonOptions, app: str | None) -> None:
-    """Show job counts, workers and periodic tasks for APP or all apps.
+    """Show job counts, workers, paused order values and periodic tasks for APP or all apps.
 
     Each periodic task shows its latest job that finished or had a failed attempt.
 
@@ -478,6 +478,53 @@ def retry(common: CommonOptions, words: tuple[str, ...], **options: Any) -> None
     """
     if _change(common, "retry", words, options) == "failed" and not common.as_objects:
         say("it was retried, and has failed again")
+
+
+_order: Final = click.option(
+    "--order", required=True, metavar="VALUE", help="The filled-in template of the tasks' `order` option."
+)
+
+
+@command.command("pause")
+@click.argument("app", required=False)
+@_order
+@common
+def pause(common: CommonOptions, app: str | None, order: str) -> None:
+    """Pause an order value, so that its jobs wait. A running attempt continues.
+
+    The value need not have any jobs yet. `status` lists the paused values. To pause a whole queue, use
+    `millpond queue pause`.
+
+    Examples:
+      millpond tasks pause hooks --order acme
+    """
+    _with_jobs(common, app, lambda tasks: tasks.pause(order=order))
+    if common.as_objects:
+        common.print_object({"order": order, "is_paused": True})
+    else:
+        print(f"{printable(order)} is paused")
+
+
+@command.command("resume")
+@click.argument("app", required=False)
+@_order
+@common
+def resume(common: CommonOptions, app: str | None, order: str) -> None:
+    """Resume an order value, and skip the failed job that has paused it, if there is one.
+
+    To run that job first, use `retry` instead.
+
+    Examples:
+      millpond tasks resume hooks --order acme
+    """
+    lifted = _with_jobs(common, app, lambda tasks: tasks.resume(order=order))
+    skipped = lifted and lifted.failed_job
+    if common.as_objects:
+        common.print_object({"order": order, "was_paused": lifted is not None, "skipped": skipped})
+    elif skipped:
+        print(f"{printable(order)} is resumed, and skips the failed job {printable(skipped)}")
+    else:
+        print(f"{printable(order)} {'is resumed' if lifted else 'was not paused'}")
 
 
 @command.command("signal")

@@ -261,9 +261,10 @@ class Attempts:
         lacks_retries: bool = False,
         order: str = "",
         lane: str = "",
+        pause_label: str | None = None,
     ) -> Admission | None:
         """Decide whether a job's body is to run, and return what is known about the job if so. Otherwise
-        settle the message, and return None. `order` and `lane` are as in `Begin`.
+        settle the message, and return None. `order`, `lane` and `pause_label` are as in `Begin`.
         """
         call = delivery.call
         port = self._port
@@ -283,7 +284,7 @@ class Attempts:
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))
         asked_ms = port.now_ms()
-        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, order=order, lane=lane)
+        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, order, lane, pause_label)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
             page = TimedPage(answer.page, asked_ms, port.now_ms())

@@ -13,9 +13,10 @@ from typing import Final
 from msgspec import Struct, json, structs
 
 from millpond._jobs.backend_types import Put, Stored
-from millpond._jobs.call import TaskCall, TaskInfo, encode, lane_of
+from millpond._jobs.call import TaskCall, encode, lane_of
 from millpond._jobs.ids import GRACEFUL
-from millpond._jobs.owner.commands import Declare
+from millpond._jobs.owner.commands import Declare, needs_upgrade
+from millpond.tasks._rules.declared import TASKS_KEY
 from millpond.tasks._rules.deploys import (
     BEAT_MS,
     DEPLOYS_KEY,
@@ -30,6 +31,7 @@ from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts, upd
 from millpond.tasks._rules.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond.tasks._rules.ticks import MISSED_MS, key_of_ticks, make_up, repeat
 from millpond.wire.errors import Forbidden, MillpondError, UnknownTask
+from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
 
 DECLARE_INTERVAL_MS: Final = 5000
 """How often a worker calls `declare`."""
@@ -40,7 +42,6 @@ NAMED_MAX: Final = 10
 
 LEVEL_10_KEY: Final = "releases"
 """The key under which workers of feature level 10 have declared."""
-_TASKS: Final = "tasks"
 
 
 class _Earlier(Struct):
@@ -52,7 +53,6 @@ class _Earlier(Struct):
 
 _decode_deploys: Final = json.Decoder(Deploys).decode
 _decode_earlier: Final = json.Decoder(_Earlier).decode
-_decode_infos: Final = json.Decoder(list[TaskInfo]).decode
 _decode_tasks: Final = json.Decoder(list[Declaration]).decode
 
 
@@ -98,6 +98,8 @@ class Declarer:
         """Say that this worker lives, and bring the schedules that its release decides up to date."""
         port = self._port
         is_start = not self._has_declared
+        if port.feature_level() < ORDER_PAUSES_LEVEL and any(it.on_failed == "pause" for it in self._tasks):
+            raise needs_upgrade("on_failed")
         stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
         earlier = _decode_earlier(by_earlier.value or b"{}")
         if not self._release:
@@ -138,7 +140,7 @@ class Declarer:
         living = {
             name: it for name, it in known.releases.items() if max(it.speakers.values(), default=0) > gone_ms
         }
-        lists = await self._port.get([f"{_TASKS}:{name}" for name in living])
+        lists = await self._port.get([f"{TASKS_KEY}:{name}" for name in living])
         own = {name: task for task in self._served for name in (task.name, *task.aliases)}
         split: set[str] = set()
         for release, stored in zip(living.values(), lists, strict=True):
@@ -226,7 +228,7 @@ class Declarer:
 
     async def _store_own_tasks(self) -> None:
         await self._port.put(
-            [Put(f"{_TASKS}:{self._release}", self._encode_list(self._tasks), None, MISSED_MS)]
+            [Put(f"{TASKS_KEY}:{self._release}", self._encode_list(self._tasks), None, MISSED_MS)]
         )
 
     def _encode_list(self, tasks: Sequence[Declaration]) -> bytes:
@@ -255,15 +257,15 @@ class Declarer:
         if self._has_declared:
             await self._store_own_tasks()
         for _ in range(ROUNDS_MAX):
-            (listed,) = await port.get([_TASKS])
+            (listed,) = await port.get([TASKS_KEY])
             (deploys,) = await port.get([DEPLOYS_KEY])
             known = _decode_deploys(deploys.value or b"{}")
-            lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
+            lists = await port.get([f"{TASKS_KEY}:{name}" for name in known.living])
             tasks = _united_tasks(known, listed, lists)
             value = self._encode_list(tasks)
             self._tells_owners |= any(task.is_graceful for task in (*tasks, *_tasks_in(listed)))
             if value != listed.value or not self._has_declared:
-                (listed,) = await port.put([Put(_TASKS, value, listed.version)])
+                (listed,) = await port.put([Put(TASKS_KEY, value, listed.version)])
             if value == listed.value:
                 await self._tell_owners(tasks)
                 return
@@ -311,26 +313,18 @@ def _ticks_in(known: Deploys) -> list[object]:
 
 def is_declaration_key(key: str) -> bool:
     """Whether a key of an app's state has only what running workers declare again."""
-    return key in (DEPLOYS_KEY, LEVEL_10_KEY, _TASKS) or key.startswith((f"{_TASKS}:", GRACEFUL))
+    return key in (DEPLOYS_KEY, LEVEL_10_KEY, TASKS_KEY) or key.startswith((f"{TASKS_KEY}:", GRACEFUL))
 
 
 async def declare_alone(port: Port, tasks: Sequence[Declaration]) -> None:
     """Declare tasks and schedules where there is only one release, as in a test."""
-    await port.put([Put(_TASKS, encode(tasks), None)])
+    await port.put([Put(TASKS_KEY, encode(tasks), None)])
     await port.together([repeat(port, task) for task in tasks])
-
-
-async def declared_tasks(port: Port) -> list[TaskInfo]:
-    """Return the tasks that workers have declared. There are none before the first worker."""
-    (stored,) = await port.get([_TASKS])
-    if stored.value is None:
-        return []
-    return _decode_infos(stored.value)
 
 
 async def declarations(port: Port) -> list[Declaration]:
     """Return the same tasks as `declared_tasks`, with all that workers have declared about them."""
-    (stored,) = await port.get([_TASKS])
+    (stored,) = await port.get([TASKS_KEY])
     return _tasks_in(stored)
 
 

@@ -10,9 +10,10 @@ from msgspec import Raw
 
 from millpond._jobs.call import decode_call, encode
 from millpond.errors import InvalidArguments
+from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.deploys import GONE_MS, SPEAKERS
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer, declared_task, declared_tasks
+from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer, declared_task
 from millpond.tasks._rules.schemas import LIST_BYTES_MAX, Declaration, Schema, check_types
 from millpond.tasks._rules.ticks import enqueue_run
 from millpond.tasks.backends.memory import Clock, MemoryPort

@@ -1,0 +1,91 @@
+"""Pauses, resumes and lists order values (rule J28). `App` and `TaskAdmin` are the callers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from millpond._jobs.call import LABEL_CHARACTERS_MAX, digest_of_order, lent_line
+from millpond._jobs.owner.commands import ListPaused, PausedLines, SetPaused, Skip
+from millpond._jobs.owner.ordering import Line, decode_line
+from millpond._jobs.owner.records import owned_of
+from millpond.tasks._rules.owner_client import ask, read_status
+from millpond.tasks._rules.port import Port
+from millpond.wire.as_dict import AsDict
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
+from millpond.wire.jobs import LINE
+
+
+@dataclass(frozen=True, kw_only=True)
+class PausedOrder(AsDict):
+    """An order value whose jobs do not start."""
+
+    order: str
+    """The value, up to its first 1,000 characters."""
+    failed_job: str | None
+    """The ID of the job whose failure has paused the value, if any."""
+    is_requested: bool
+    """Whether `pause` was called for the value. A retry of the failed job does not lift such a pause."""
+
+
+def _line_name(order: str) -> str:
+    if not isinstance(order, str):
+        raise InvalidConfig(key="order", reason=f"must be the filled-in template as a string, not {order!r}")
+    return digest_of_order(order)
+
+
+async def read_line(port: Port, name: str) -> Line | None:
+    """Return a line, unless it is empty and not paused."""
+    (stored,) = await port.get([LINE + name])
+    return None if stored.value is None else decode_line(stored.value)
+
+
+async def pause_order(port: Port, order: str) -> None:
+    """Pause a value."""
+    await ask(port, SetPaused(_line_name(order), order[:LABEL_CHARACTERS_MAX]))
+
+
+async def resume_order(port: Port, order: str) -> PausedOrder | None:
+    """Resume a value, and skip the failed job that has paused it. Returns the pause, if there was one."""
+    line = await read_line(port, name := _line_name(order))
+    is_requested = line is not None and line.paused_label is not None
+    skips: list[Skip] = []
+    seen = {""}  # the reads are no snapshot, and could lead in a circle
+    while line is not None and line.job not in seen:  # a failed child may run within its ancestor's turn
+        seen.add(line.job)
+        status = await read_status(port, line.job)  # the line may not have heard of a failure yet
+        if status is not None and status.keeps_place:
+            skips.append(Skip(line.job, line.first, owned_of(status).retries))
+        line = await read_line(port, lent_line(name, line.job))
+    for skip in reversed(skips):
+        await ask(port, skip)
+    if (
+        port.feature_level() >= ORDER_PAUSES_LEVEL
+    ):  # even if it is not paused, so that permissions are checked
+        await ask(port, SetPaused(name, None))
+    if not (is_requested or skips):
+        return None
+    return PausedOrder(order=order, failed_job=skips[0].job if skips else None, is_requested=is_requested)
+
+
+async def paused_orders(port: Port, limit: int) -> list[PausedOrder]:
+    """Return up to `limit` paused values, sorted by value."""
+    if type(limit) is not int or limit < 1:
+        raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit!r}")
+    found: dict[str, PausedOrder] = {}
+    for owner in await port.owners() if port.feature_level() >= ORDER_PAUSES_LEVEL else ():
+        page = PausedLines(("",), has_more=True)
+        while page.has_more and len(found) < limit:
+            answer = await ask(port, ListPaused(owner, page.lines[-1]))
+            assert isinstance(answer, PausedLines), "any other answer is a refusal"
+            page = answer
+            for name, stored in zip(
+                page.lines, await port.get([LINE + it for it in page.lines]), strict=True
+            ):
+                if stored.value is not None and (line := decode_line(stored.value)).label is not None:
+                    found[name] = PausedOrder(
+                        order=line.label,
+                        failed_job=None if line.failed_label is None else line.job,
+                        is_requested=line.paused_label is not None,
+                    )
+    return sorted(found.values(), key=lambda paused: paused.order)[:limit]
