@@ -307,3 +307,36 @@ def test_jobs_that_await_a_retry_are_retried_now_singly_or_by_queue(console, clu
         tab(page, "Queues").click()
         button(rows(page, "working"), "Retry now").click()
         until("done", third)
+
+
+def test_a_blocked_job_leads_to_its_blocker_and_its_value_is_resumed_and_paused(console, cluster):
+    name = f"ledger-{uuid.uuid4().hex[:6]}"
+    with closing(
+        App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)
+    ) as app:
+
+        @app.task(name="book", order="{account}", on_failed="pause", retries=0)
+        def book(account: str, divisor: int) -> float:
+            return 1 / divisor
+
+        with working(app):
+            first, second = book.enqueue("ann", 0), book.enqueue("ann", 1)
+            until("failed", first)
+            page = console.open(f"/tasks/{name}?tab=jobs&field=account%3Dann&jobs.q=book")
+            link(page, "Waiting 1").click()
+            expect(button(page, "Cancel matching")).to_be_visible()
+            expect(page).to_have_url(re.compile(r"field=account%3Dann.*jobs\.q=book"))
+            link(rows(page), "book").click()
+            expect(page.locator("main")).to_contain_text("ZeroDivisionError")
+            console.check("blocked-job")
+            link(page, f"book {first.id}").click()
+            button(page, "Resume order").click()
+            button(dialog(page), "Resume").click()
+            until("done", second)
+
+            page = console.open(f"/tasks/{name}?tab=paused")
+            button(page, "Pause an order value").click()
+            dialog(page).get_by_label("Order value").fill("bob")
+            button(dialog(page), "Pause").click()
+            expect(rows(page)).to_contain_text(["bob"])
+            console.check("paused-orders")

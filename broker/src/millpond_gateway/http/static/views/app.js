@@ -6,6 +6,7 @@ import {
 import { Failures } from "./failures.js";
 import { History } from "./history.js";
 import { Jobs, useMayChange } from "./jobs.js";
+import { PausedOrders, usePausedOrders } from "./orders.js";
 import { isAtDepth, Pause, queueColumns } from "./queues.js";
 import { RetryNow } from "./reruns.js";
 import { countWorkers, Workers } from "./workers.js";
@@ -73,10 +74,11 @@ function Latency({ app }) {
   `}<//>`;
 }
 
-function Tab({ app, tasks, queues }) {
+function Tab({ app, tasks, queues, paused }) {
   const tab = useTab("jobs");
   const allowed = useMayChange(app)();
   if (tab === "queues") return html`<${AppQueues} app=${app} queues=${queues} />`;
+  if (tab === "paused") return html`<${PausedOrders} app=${app} paused=${paused} />`;
   if (tab === "workers") return html`<${Workers} queues=${queues} />`;
   if (tab === "latency") return html`<${Latency} app=${app} />`;
   if (tab === "tasks") return html`<${DeclaredTasks} app=${app} tasks=${tasks} />`;
@@ -88,9 +90,12 @@ function Tab({ app, tasks, queues }) {
 export function App({ app }) {
   const result = useLoad((signal) => load(app, signal), [app]);
   const queues = result.data?.queues ?? [];
+  const paused = usePausedOrders(app);
+  const orders = paused.data?.orders ?? [];
   const sum = (field) => queues.reduce((total, queue) => total + queue[field], 0);
   const badges = html`
     ${queues.some((queue) => queue.paused) && html`<${Badge} tone="warn">queue paused<//>`}
+    ${orders.some((order) => order.failed_job) && html`<${Badge} tone="bad">order paused by a failure<//>`}
     ${queues.some(isAtDepth) && html`<${Badge} tone="bad">queue full<//>`}
     ${result.data?.complete && queues.some((queue) => queue.ready && !queue.workers) && html`<${Badge} tone="bad">no workers for queued jobs<//>`}`;
   return html`<${Page} title=${app} trail=${[["Tasks", href(["tasks"])]]} badges=${badges}>
@@ -99,8 +104,9 @@ export function App({ app }) {
       <${Tabs} tabs=${[
         ["jobs", "Jobs"], ["failures", "Failures", atLeast({ complete }, sum("dead"))], ["queues", "Queues", queues.length],
         ["workers", "Workers", atLeast({ complete }, countWorkers(queues))], ["tasks", "Tasks", tasks.length], ["latency", "Latency"],
+        ...(orders.length > 0 || tasks.some((task) => task.order !== null) ? [["paused", "Paused orders", paused.data && atLeast(paused.data, orders.length)]] : []),
       ]} />
-      <${Tab} app=${app} tasks=${tasks} queues=${queues} />
+      <${Tab} app=${app} tasks=${tasks} queues=${queues} paused=${paused} />
     `}<//>
   <//>`;
 }

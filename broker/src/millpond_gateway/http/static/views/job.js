@@ -2,6 +2,7 @@
 import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Table, Time, url, useData, useState, Value } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { capitalized, JobActions, progressOf, RetryJobNow, useMayChange } from "./jobs.js";
+import { BlockingJob, OrderAction } from "./orders.js";
 import { Output } from "./output.js";
 import { barsOfJob } from "./run-bars.js";
 import { lengthOf, Run } from "./run.js";
@@ -39,6 +40,7 @@ function factsOf(app, job) {
     ["ID", html`<code>${job.id}</code>`],
     ["Task", html`<a href=${jobs({ task: job.task })}>${job.task}</a>`],
     ["Queue", html`<a href=${jobs({ queue: job.queue })}>${job.queue}</a>`],
+    ["Order value", job.order !== null && html`<bdi>${job.order}</bdi>`],
     ["Priority", job.priority],
     ["Attempts", count(job.attempts)],
     ["Unread messages", job.unread_messages > 0 && unreadOf(job)],
@@ -60,7 +62,7 @@ const WAITS = {
 
 function Why({ app, job }) {
   const [tone, tab, label] = WAITS[job.waits_for] ?? ["info"];
-  return html`<${Notice} tone=${tone}><p><b>Why it is waiting:</b> ${job.why} ${tab && html`<a href=${href(["tasks", app], { tab })}>${label}</a>`}</p><//>`;
+  return html`<${Notice} tone=${tone}><p><b>${job.finished_at ? "Order paused:" : "Why it is waiting:"}</b> ${job.why} ${tab && html`<a href=${href(["tasks", app], { tab })}>${label}</a>`}</p><//>`;
 }
 
 function RunningStep({ job }) {
@@ -107,6 +109,7 @@ function Details({ app, job }) {
   const alike = href(["tasks", app], { tab: "jobs", state: "failed", failure: job.failure });
   return html`
     ${job.why && html`<${Why} app=${app} job=${job} />`}
+    ${job.blocked_by && html`<${BlockingJob} key=${job.blocked_by} app=${app} id=${job.blocked_by} />`}
     ${job.state === "running" && job.step !== null && html`<${RunningStep} job=${job} />`}
     ${job.children.length > 0 && html`<${Children} app=${app} job=${job} />`}
     ${job.errors.length > 0 && html`<${Card} title=${job.state === "failed" ? "Why it failed" : "Failed attempts"}
@@ -134,6 +137,7 @@ export function Job({ app, id }) {
       action="retry" noun="job" label="Retry all similar" allowed=${mayChange(job.queue)} primary />`}
     <${RetryJobNow} app=${app} job=${job} primary />
     <${SendToJob} app=${app} job=${job} />
+    <${OrderAction} app=${app} job=${job} />
     <${JobActions} app=${app} job=${job} />`;
   return html`<${Page} title=${job?.task ?? id} trail=${[["Tasks", href(["tasks"])], [app, href(["tasks", app])]]}
     badges=${job && html`<${State} state=${stateOf(job)} />`} actions=${actions}>

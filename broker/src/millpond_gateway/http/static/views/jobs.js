@@ -119,8 +119,8 @@ export function Jobs({ app, tasks, queues }) {
     ${(state === "retrying" ? ["retry", "cancel"] : ACTIONS[state] ?? []).map((action) => html`<${Bulk} key=${action} path=${path} filter=${{ ...chosen, text }} action=${action} noun="job"
       allowed=${allowed} label=${`${capitalized(action)} ${which.length ? "matching" : "all"}`} which=${[`All ${kind} jobs`, ...which].join(" ") + "."} />`)}`;
   return html`
-    <${States} app=${app} state=${state} waiting=${waiting} filter=${{ task, queue }} />
-    ${failure && html`<${Notice} tone="info">Filtered to one failure type. <a href=${href(["tasks", app], { tab: "jobs", state, waiting })}>Show all</a><//>`}
+    <${States} app=${app} state=${state} waiting=${waiting} filter=${{ task, queue, failure, field, "jobs.q": text }} />
+    ${failure && html`<${Notice} tone="info">Filtered to one failure type. <a href=${href(["tasks", app], { tab: "jobs", ...chosen, failure: undefined, "jobs.q": text })}>Show all</a><//>`}
     <${PagedList} name="jobs" path=${`${path}/search`} query=${chosen} items="jobs" filter="text" columns=${columns} download=${{ file: `${app}-jobs`, fields: FIELDS }}
       rowKey=${(job) => job.id} tools=${tools} isFiltered=${which.length > 0} empty=${state ? `No ${kind} jobs.` : "There are no jobs."} />`;
 }

@@ -1,0 +1,58 @@
+// The order values of an app's jobs: which are paused, the job that holds one, and the buttons to pause and resume them.
+import { Action, api, Badge, Card, Dialog, Facts, Field, href, html, List, Loaded, Notice, url, useData, useRights } from "../frame/index.js";
+import { JobActions, RetryJobNow } from "./jobs.js";
+import { State, stateOf } from "./states.js";
+
+const LISTED_MAX = 1000;
+
+const useMayPause = (app) => useRights()("write", "topic", `tasks.${app}.state`);
+const change = (app, action, order) => api("POST", url`/v1/apps/${app}/${action}`, { query: { order } });
+const PAUSED = "Order value paused. A running attempt will finish.";
+
+function Resume({ app, order, small }) {
+  const done = ({ skipped }) => (skipped ? `Order value resumed. Job ${skipped} was skipped.` : "Order value resumed.");
+  const dialog = (close) => html`
+    <${Dialog} title="Resume this order value?" label="Resume" close=${close} explicit submit=${() => change(app, "resume", order)} done=${done}>
+      <div class="question"><p class="reason">${order}</p><p>If a failed job has paused it, that job is skipped. To run the job first, retry it instead.</p></div>
+    <//>`;
+  return html`<${Action} label="Resume order" small=${small} allowed=${useMayPause(app)} dialog=${dialog} />`;
+}
+
+export function OrderAction({ app, job }) {
+  const allowed = useMayPause(app);
+  if (job.order === null) return null;
+  if (job.is_order_paused) return html`<${Resume} app=${app} order=${job.order} />`;
+  return html`<${Action} label="Pause order" allowed=${allowed} run=${() => change(app, "pause", job.order)} done=${PAUSED} />`;
+}
+
+export function BlockingJob({ app, id }) {
+  const job = useData(url`/v1/apps/${app}/jobs/${id}`).data;
+  const error = job?.errors.at(-1);
+  const actions = job && html`<span class="actions"><${RetryJobNow} app=${app} job=${job} small /><${JobActions} app=${app} job=${job} small /></span>`;
+  return html`<${Card} title="Blocked by" actions=${actions}><${Facts} items=${[
+    ["Job", html`<a href=${href(["tasks", app, id])}>${job?.task} <code>${id}</code></a>`],
+    ["State", job && html`<${State} state=${stateOf(job)} />`],
+    ["Last error", error && html`<span class="clamp">${error.type}: ${error.message}</span>`],
+    ["Reason", job?.why || null],
+  ]} /><//>`;
+}
+
+export const usePausedOrders = (app) => useData(url`/v1/apps/${app}/paused`, { limit: LISTED_MAX });
+
+export function PausedOrders({ app, paused }) {
+  const dialog = (close) => html`
+    <${Dialog} title="Pause an order value" label="Pause" close=${close} submit=${({ order }) => change(app, "pause", order)} done=${PAUSED}>
+      <${Field} name="order" label="Order value" required hint="The filled-in template of the tasks' order option. It need not have jobs yet." />
+    <//>`;
+  const columns = [
+    { label: "Order value", wide: true, cell: (row) => html`<bdi>${row.order}</bdi>` },
+    { label: "Paused", cell: (row) => html`<${Badge} tone=${row.failed_job ? "bad" : "warn"}>${row.is_requested ? "by request" : "by a failure"}<//>` },
+    { label: "Failed job", cell: (row) => row.failed_job && html`<a href=${href(["tasks", app, row.failed_job])}><code>${row.failed_job}</code></a>` },
+    { label: "", cell: (row) => html`<${Resume} app=${app} order=${row.order} small />` },
+  ];
+  const tools = html`<${Action} label="Pause an order value" allowed=${useMayPause(app)} dialog=${dialog} />`;
+  return html`<${Loaded} of=${paused}>${({ orders, complete }) => html`
+    ${!complete && html`<${Notice} tone="info">More order values are paused than this list shows.<//>`}
+    <${List} name="paused" rows=${orders} columns=${columns} rowKey=${(row) => `${row.order} ${row.failed_job}`} text=${(row) => row.order} tools=${tools}
+      empty="No order value is paused." />`}<//>`;
+}
