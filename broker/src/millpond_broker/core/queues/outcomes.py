@@ -193,6 +193,7 @@ class Outcomes:
             # runs alone, unless retries are disabled (rule Q6).
             is_final = False
             deaths = SUSPECT_DEATHS
+        if may_be_innocent:  # the retry delays are for failures of the message itself
             delay_s = 0.0
         if is_final and self._has_letters and self.settings.on_dead == "pause":  # rule Q26
             ticket = self._changes.new_ticket()
