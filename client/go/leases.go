@@ -22,6 +22,9 @@ const (
 	keptSeconds   = 3        // and given back if they would wait longer than this
 	stallAfter    = time.Second
 	gather        = 20 * time.Millisecond
+	// Messages may begin for this long after the sending of their subscription, or of a ping that the broker
+	// has answered. The stream may break right after that, which leaves five seconds (rule Q2).
+	confirmedFor = 4500 * time.Millisecond
 )
 
 // workPartition is a partition that a worker takes messages from.
@@ -32,6 +35,7 @@ type workPartition struct {
 	isRedriven, hasLetters bool
 	link                   *workLink
 	handle                 uint64
+	confirmedAt            time.Time  // see confirmedFor
 	records                [][]Record // of the batches that came last
 	damage                 *Error     // why some of those could not be read
 	outcomes               []outcome
@@ -46,6 +50,8 @@ type workLink struct {
 	partitions map[uint64]*workPartition // by handle
 	awaited    map[uint64]*workPartition // by the number of a settlement
 	starts     []*pb.WorkStart
+	pings      map[uint64]time.Time // when those without a pong were sent
+	pingedAt   time.Time
 	credit     int
 	ready      []*job
 	readyBytes int
@@ -75,7 +81,11 @@ func (w *worker) step(v *view, now time.Time) time.Duration {
 	w.abandonOverdue(now)
 	w.keepPace(now)
 	for _, l := range w.links {
-		request := &pb.WorkRequest{Start: l.starts, Ping: l.pingIfDue(now)}
+		request := &pb.WorkRequest{Start: l.starts}
+		if l.pingIfDue(now) != 0 || isOutdated(l.pingedAt, now) {
+			w.numbers++
+			request.Ping, l.pings[w.numbers], l.pingedAt = w.numbers, now, now
+		}
 		w.grant(l, request)
 		for _, p := range l.partitions {
 			w.report(p, request)
@@ -92,6 +102,22 @@ func (w *worker) step(v *view, now time.Time) time.Duration {
 	}
 	// Each request costs the broker time, so a fast worker lets the next one carry more.
 	return min(gather, time.Duration(w.pace/5)*time.Microsecond)
+}
+
+// isOutdated says whether confirmedFor has passed. It also asks the wall clock, because the monotonic one stops
+// while the machine is suspended.
+func isOutdated(since, now time.Time) bool {
+	return now.Sub(since) >= confirmedFor || now.UnixMilli()-since.UnixMilli() >= confirmedFor.Milliseconds()
+}
+
+// confirm handles a pong, after the subscriptions that the same response ends. It vouches for the others.
+func (l *workLink) confirm(pong uint64) {
+	for _, p := range l.partitions {
+		if sentAt := l.pings[pong]; sentAt.After(p.confirmedAt) {
+			p.confirmedAt = sentAt
+		}
+	}
+	maps.DeleteFunc(l.pings, func(number uint64, _ time.Time) bool { return number <= pong })
 }
 
 // plan finds the partitions of all priorities, and of their redriven dead letters (rules Q8 and Q10).
@@ -128,7 +154,7 @@ func (w *worker) subscribe(v *view, p *workPartition) {
 	known := v.partition(p.id)
 	w.numbers++
 	p.link, p.handle = w.linkTo(v, known.Leader, p.tier), w.numbers
-	p.link.partitions[p.handle] = p
+	p.link.partitions[p.handle], p.confirmedAt = p, time.Now()
 	held := slices.Clone(p.outcomes)
 	for _, j := range w.running {
 		if j.partition == p {
@@ -192,6 +218,7 @@ func (w *worker) linkTo(v *view, broker uint32, tier int) *workLink {
 		}
 	}
 	l := &workLink{tier: tier, partitions: map[uint64]*workPartition{}, awaited: map[uint64]*workPartition{}}
+	l.pings = map[uint64]time.Time{}
 	ended := func(err *Error) {
 		for _, p := range l.partitions {
 			w.refused(p, err)
@@ -359,6 +386,9 @@ func (w *worker) receive(l *workLink, response *pb.WorkResponse) {
 		if p := l.partitions[ended.Handle]; p != nil {
 			w.refused(p, errorOf(cmp.Or(ended.Error, &pb.ErrorDetail{})))
 		}
+	}
+	if response.Pong != 0 {
+		l.confirm(response.Pong)
 	}
 	if w.isStopped {
 		w.releaseWaiting(func(*job) bool { return true })

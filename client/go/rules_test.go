@@ -32,9 +32,33 @@ func TestAWorkerEndsWhenTooManyHandlersHang(t *testing.T) {
 	s.ok(s.ctx.Err())
 }
 
+func TestAWorkerThatWakesUpBeginsNothingUntilAPingIsAnswered(t *testing.T) {
+	l := &workLink{pings: map[uint64]time.Time{1: time.Now().Add(-time.Minute), 2: time.Now().Add(time.Hour)}}
+	p := &workPartition{link: l}
+	l.partitions = map[uint64]*workPartition{1: p}
+	for pong, verdict := range []pb.Verdict{pb.Verdict_VERDICT_RELEASE, pb.Verdict_VERDICT_ACK} {
+		w := &worker{concurrency: 1, timeLimit: time.Hour, handling: t.Context(), links: []*workLink{l}}
+		w.idle.L, w.wake = &w.mu, make(signal, 1)
+		w.handler = func(context.Context, *Message) error { return nil }
+		l.ready, p.outcomes = []*job{{partition: p}}, nil
+		l.confirm(uint64(pong + 1))
+		w.executors.Add(1)
+		go w.handle()
+		for !w.isStopped {
+			<-w.wake
+			w.mu.Lock()
+			w.isStopped = len(p.outcomes) > 0
+			w.idle.Broadcast()
+			w.mu.Unlock()
+		}
+		w.executors.Wait()
+		equal(t, p.outcomes[0].verdict, verdict)
+	}
+}
+
 func TestAHandlerThatReturnsAfterItWasGivenUpSettlesNothing(t *testing.T) {
 	began, released := make(chan struct{}), make(chan struct{})
-	p := &workPartition{}
+	p := &workPartition{confirmedAt: time.Now().Add(time.Hour)}
 	w := &worker{concurrency: 1, timeLimit: time.Hour, handling: t.Context(), suspects: []*job{{partition: p}}}
 	w.client, w.idle.L = &Client{log: slog.New(slog.DiscardHandler)}, &w.mu
 	w.handler = func(context.Context, *Message) error {

@@ -108,8 +108,8 @@ func OnlyPriorities(only ...Priority) WorkerOption {
 //
 // A message is delivered again if its lease ends before its outcome is stored. The lease ends if the worker
 // has not reconnected five seconds after its stream broke, or ten seconds after a fail-over. A message is
-// never delivered again once its acknowledgement is stored. A worker gets redriven dead letters, and skips
-// expired messages.
+// never delivered again once its acknowledgement is stored. A worker begins no message whose lease may have
+// ended. It gets redriven dead letters, and skips expired messages.
 func (c *Client) Work(
 	ctx context.Context,
 	topic, group string,
@@ -235,12 +235,17 @@ func (w *worker) handle() {
 			w.idle.Wait()
 			continue
 		}
+		now := time.Now()
+		if isOutdated(j.partition.confirmedAt, now) { // another worker may have the message (rule Q2)
+			w.settle(j, j.unstarted())
+			continue
+		}
 		w.begun++
-		if j.expiresMs != 0 && time.Now().UnixMilli() >= j.expiresMs {
+		if j.expiresMs != 0 && now.UnixMilli() >= j.expiresMs {
 			w.settle(j, j.lease.with(pb.Verdict_VERDICT_EXPIRE))
 			continue
 		}
-		if w.run(j); j.isAbandoned {
+		if w.run(j, now); j.isAbandoned {
 			return // another goroutine has taken its place
 		}
 	}
@@ -248,8 +253,8 @@ func (w *worker) handle() {
 }
 
 // run calls the handler without the lock.
-func (w *worker) run(j *job) {
-	j.ctx.Context, j.ctx.deadline = w.handling, time.Now().Add(w.timeLimit)
+func (w *worker) run(j *job, now time.Time) {
+	j.ctx.Context, j.ctx.deadline = w.handling, now.Add(w.timeLimit)
 	j.position, w.running = len(w.running), append(w.running, j)
 	w.mu.Unlock()
 	err := errGoexit
@@ -384,15 +389,20 @@ func (w *worker) take() *job {
 	return j
 }
 
+// unstarted returns the outcome that gives back a message which has not begun.
+func (j *job) unstarted() outcome {
+	result := j.lease.with(pb.Verdict_VERDICT_RELEASE)
+	result.isUnstarted = true
+	return result
+}
+
 // releaseWaiting gives back the chosen ones of the messages that have not begun.
 func (w *worker) releaseWaiting(isChosen func(*job) bool) {
 	release := func(j *job) bool {
 		if !isChosen(j) {
 			return false
 		}
-		result := j.lease.with(pb.Verdict_VERDICT_RELEASE)
-		result.isUnstarted = true
-		if j.partition.outcomes = append(j.partition.outcomes, result); !j.isSuspect {
+		if j.partition.outcomes = append(j.partition.outcomes, j.unstarted()); !j.isSuspect {
 			j.partition.link.readyBytes -= j.size
 		}
 		return true

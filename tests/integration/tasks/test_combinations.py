@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from millpond import connect
+from millpond._core.worker.lease import Lease
 from millpond.errors import InvalidRequest
 from millpond.tasks import App, Fail, Snooze, current
 from tests.support.waiting import WAIT_SECONDS as WAIT
@@ -110,7 +111,7 @@ def test_the_first_retry_does_not_wait_for_the_workers_ping(real, monkeypatch):
         if not is_fixed.is_set():
             raise Fail("not yet")
 
-    for interval in ("PING_SECONDS", "IDLE_PING_SECONDS"):
+    for interval in ("PING_SECONDS", "IDLE_PING_SECONDS", "CONFIRMED_SECONDS"):
         monkeypatch.setattr(f"millpond._core.worker.tier.{interval}", math.inf)
     real.start()
     job = second.enqueue()
@@ -252,3 +253,22 @@ def test_a_stored_call_that_found_another_job_makes_none_when_it_is_sent_again(m
     millpond_tasks.advance(5)
     millpond_tasks.drain()
     assert ran == [2 if options else 1]
+
+
+@pytest.mark.parametrize("real", ["cluster"], indirect=True)
+@pytest.mark.parametrize(("retries", "checks"), [(3, 1), (3, 2), (0, 1)])
+def test_a_job_whose_lease_may_have_ended_goes_back_without_an_attempt(real, monkeypatch, retries, checks):
+    """The lease is checked when the worker takes the message, at the gate, and before the body (rule Q2)."""
+    times = iter([math.inf] * checks + [0.0])
+    asked = []
+    monkeypatch.setattr(
+        Lease, "held_until", lambda lease: asked.append(lease.ticket) or next(times, math.inf)
+    )
+
+    @real.app.task(retries=retries)
+    def leases_and_attempt() -> list[int]:
+        return [len(set(asked)), current().attempt]
+
+    job = leases_and_attempt.enqueue()
+    real.start()
+    assert job.result(WAIT) == [2, 1]

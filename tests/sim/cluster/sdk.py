@@ -13,6 +13,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from contextvars import Context
 from datetime import datetime, tzinfo
 from types import ModuleType
 from typing import Any
@@ -74,7 +75,7 @@ class SdkProcess(Client):
         """Let nothing happen in it for so long, as if the program blocked its event loop."""
         self.world.note(f"pause {self.name} for {seconds} s")
         self.owner.is_paused = True
-        self.world.loop.call_later(seconds, self.resume)
+        self.world.loop.call_later(seconds, self.resume, context=Context())  # it may have paused itself
 
     def resume(self) -> None:
         """Let it go on, if it was paused."""
@@ -185,6 +186,7 @@ def installed(world: World) -> Iterator[None]:
         # The modules that these import are not theirs to export.
         *((module, "time", _Time(world)) for module in _using(time)),
         *((module, "uuid", _Ids()) for module in _using(uuid)),
+        (system, "boottime", world.loop.time),
         (this_process, "host_and_pid", lambda: ("simulated", 1)),
         (writing, "datetime", _Time(world)),
         (writing, "new_name", lambda prefix: f"{prefix}-{random.getrandbits(24):06x}"),

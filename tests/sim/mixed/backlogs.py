@@ -5,6 +5,7 @@ one of the `KINDS` of queues.
 
 held-up         the healthy jobs are done while the sick ones wait
 out-of-order    with an order, a job begins only after the earlier ones of its key
+ended-lease     no job begins on a lease that has ended, even in a worker that was frozen for longer (rule Q2)
 attempt-lost    a failure that was confirmed counts in each later lease
 settled-again   a job whose acknowledgement was confirmed gets no later lease
 over-rate       a key's jobs begin no faster than its rate, while no clock jumps
@@ -53,6 +54,8 @@ FOREIGN: Final = b"foreign"
 FILTER: Final = "key = sick or key starts with well"
 DELAY_SECONDS: Final = 3.0
 """So long that a retry may be deferred."""
+LEASE_SECONDS: Final = 10.0
+FROZEN_SECONDS: Final = (3.0, 6.0, 12.0, 16.0)
 RATE: Final = 12
 BURST: Final = 1 + RATE / 4
 
@@ -85,6 +88,9 @@ class Backlog:
         self.acknowledged: dict[Entry, int] = {}
         """The greatest ticket with which that was tried."""
         self.settled: set[Entry] = set()
+        self.latest_tickets: dict[Entry, int] = {}
+        """The greatest ticket with which each job has begun."""
+        self.freezes_left = context.knobs.get("freezes", 0)
         self.first_asked_at = inf
         self._context = context
         self._is_undisturbed = context.knobs.get("undisturbed", False)
@@ -112,6 +118,7 @@ class Backlog:
         if entry.key == FOREIGN:
             raise Anomaly("filtered-out", f"{entry} is begun")
         ticket = lease_of(message).ticket
+        self._judge_lease(entry, ticket)
         failed_ticket, attempt = self.failed.get(entry, (0, 0))
         if ticket > failed_ticket and message.attempt <= attempt:
             raise Anomaly("attempt-lost", f"{entry} has attempt {message.attempt} after {attempt}")
@@ -127,6 +134,19 @@ class Backlog:
             self.kind == "turns" and self._is_undisturbed and sick == len(self.starts.begun) > len(KEYS) // 2
         ):
             raise Anomaly("unfair", f"{sick} jobs of one key are begun, and none of another")
+
+    def _judge_lease(self, entry: Entry, ticket: int) -> None:
+        """A lease has ended if a later one has begun, or if a leader has stored that its ticket is void."""
+        later = [self.latest_tickets.get(entry, 0)]
+        for host in self._context.world.hosts.values():
+            if host.broker is not None and (features := host.broker._features) is not None:
+                table = features.queues._dispatchers.running(self.subscription.name, self.log.topic.id, 0)
+                stored = None if table is None else table.progress.redeliveries.get(entry.offset)
+                if stored is not None and not (stored.is_cancelled or entry.is_lost):
+                    later.append(stored.ticket)
+        if ticket < max(later):
+            raise Anomaly("ended-lease", f"{entry} is begun with ticket {ticket}, after {max(later)}")
+        self.latest_tickets[entry] = ticket
 
     def judge_demand(self, demand: int, stored_before: Collection[Entry], sent: int) -> None:
         """An autoscaler has read this figure. After a fault, a job that was never begun may await a retry."""
@@ -155,6 +175,8 @@ class BacklogProducer(Program):
 
     async def once(self, client: Client) -> None:
         outcomes = []
+        if self._backlog.freezes_left:
+            await client.admin.alter_queue(TOPIC, self._backlog.subscription.name, lease=LEASE_SECONDS)
         if self._backlog.subscription.rejected_key:
             await client.admin.alter_queue(TOPIC, self._backlog.subscription.name, filter=FILTER)
         while not self._backlog.log.entries:
@@ -235,6 +257,11 @@ class BacklogWorker(QueueWorker):
         except Anomaly as found:  # the worker would take it for a failure of the message
             self.world.client_failed(self.owner, found)
             return
+        if self._backlog.freezes_left and self.chance("freezes now", 0.3):
+            self._backlog.freezes_left -= 1
+            self.world.count("frozen workers")
+            self.pause(self.knob("frozen for", *FROZEN_SECONDS))
+            await asyncio.sleep(0)
         is_sick = entry.key == SICK and self._backlog.is_sick
         try:
             if self._backlog.kind == "slots":

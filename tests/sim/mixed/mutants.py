@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
+from math import inf
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -22,6 +23,7 @@ from millpond._core.consumer.whole import EndSearch
 from millpond._core.scopes import Scope
 from millpond._core.tables.held_batches import HeldBatches
 from millpond._core.tables.table_values import TableValues
+from millpond._core.worker.lease import Lease
 from millpond._transport.admin import topics as topic_calls
 from millpond._transport.admin.offsets import list_offsets
 from millpond._transport.backup import calls as backup_calls
@@ -887,6 +889,12 @@ BACKLOGS: Final = (
         ("out-of-order",),
         ((ByKey, "_may_follow", lambda *_: True), (KeyPace, "leased_max", lambda *_: 2)),
         backlog_of("order", patients=2, cancels_a_waiting_job=0),
+    ),
+    Mutant(
+        "a worker that wakes up begins what it has prefetched (rule Q2)",
+        ("ended-lease",),
+        ((Lease, "held_until", lambda _lease: inf),),
+        backlog_of("order", seconds=20.0, patients=2, freezes=1, freezes_now=1, frozen_for=16.0),
     ),
     Mutant(
         "all keys share one turn (rule Q19)",

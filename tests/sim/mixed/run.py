@@ -72,9 +72,12 @@ def plan_with_tasks(seed: int, seconds: float = RUN_SECONDS) -> Plan:
 
 
 def plan_with_order(seed: int, seconds: float = RUN_SECONDS) -> Plan:
-    """Return a run of an ordered queue's backlog, under the faults that the seed draws."""
+    """Return a run of an ordered queue's backlog, under the faults that the seed draws. From seed 1,000 on,
+    workers also freeze in a handler.
+    """
     kinds = [kind for kind, options in backlogs.KINDS.items() if "order" in options]
-    return Plan(seed, seconds, features=("backlogs",), knobs={"backlog": kinds[seed // 2 % len(kinds)]})
+    knobs = {"backlog": kinds[seed // 2 % len(kinds)], "freezes": 2 if seed >= 1000 else 0}
+    return Plan(seed, seconds, features=("backlogs",), knobs=knobs)
 
 
 def plan_with_standby(seed: int, seconds: float = RUN_SECONDS) -> Plan:

@@ -75,8 +75,14 @@ if sys.platform != "win32" and hasattr(time, "clock_gettime"):
         """Return the seconds since 1970 by the system's clock."""
         return time.clock_gettime(_WALL_CLOCK)
 
+    # A monotonic clock that all processes share, and that counts the time for which the machine is suspended.
+    # On macOS that is CLOCK_MONOTONIC, and on Windows `time.monotonic`.
+    boottime: Callable[[], float] = partial(
+        time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    )
+
 else:
-    monotonic = _real_clock("monotonic")
+    monotonic = boottime = _real_clock("monotonic")
     wall_clock = _real_clock("time")
 
 

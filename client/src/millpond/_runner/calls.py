@@ -17,6 +17,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
 
+from millpond._core.worker.messages import Holder
 from millpond._runner.handlers import ABANDONED_MAX
 from millpond._runner.job import end_forked_child
 from millpond._runtime import process
@@ -24,6 +25,8 @@ from millpond.wire.errors import ClientClosed, OperationTimeout
 
 send_note: Final[ContextVar[Callable[[Any], object] | None]] = ContextVar("millpond_note", default=None)
 """Within a call whose caller wants notes: the function that sends one."""
+callers_lease: Final[ContextVar[Holder | None]] = ContextVar("millpond_lease", default=None)
+"""Set by the caller of a pool. If this lease may end before a process begins, the call raises LeaseLost."""
 
 
 class RunnerCall:

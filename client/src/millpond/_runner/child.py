@@ -65,12 +65,16 @@ class _RemoteLease:
         self._child = child
         self._facts = facts
         self.was_cancelled = False
+        self.has_begun = False
 
     def slot_key(self) -> int | None:
         return self._facts.slot
 
     def may_have_run(self) -> bool:
         return self._facts.may_have_run
+
+    def held_until(self) -> float:
+        return self._facts.held_until
 
     def is_cancelled(self, _message: Message[Any, Any]) -> bool:
         return self.was_cancelled
@@ -87,6 +91,8 @@ class _RemoteLease:
             self._child.send("park", self.number, message.limit)
         else:
             self._child.send("settle", self.number, message.outcome, message.delay, message.reason)
+        if not self.has_begun:  # no handler will report the end
+            self._child.end_job(self.number)
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
         if self._facts.receipt is None:
@@ -179,7 +185,12 @@ class _Child:
         return bool(self._ready)
 
     def take(self) -> Message[Any, Any] | None:
-        return self._ready.popleft() if self._ready else None
+        while self._ready:
+            message = self._ready.popleft()
+            if system.boottime() < message.lease.held_until():
+                return message
+            message.put_back()  # this process has stood still (rule Q2)
+        return None
 
     async def wait(self) -> None:
         await self._waiters.wait()
@@ -194,12 +205,16 @@ class _Child:
     @contextmanager
     def _report_job_end(self, message: Any) -> Iterator[None]:
         """The outermost hook around the handler: tells the worker that the handler has returned or raised."""
+        message.lease.has_begun = True
         try:
             yield
         finally:
-            del self._leases[message.lease.number]
-            memory_bytes = system.memory_bytes() if self._setup.tells_memory else 0
-            self.send("ended", message.lease.number, memory_bytes)
+            self.end_job(message.lease.number)
+
+    def end_job(self, number: int) -> None:
+        """Tell the worker that no handler runs for this job any more."""
+        del self._leases[number]
+        self.send("ended", number, system.memory_bytes() if self._setup.tells_memory else 0)
 
     def _report_failure(self, message: Any, error: BaseException) -> None:
         self.send("failed", message.id, message.attempt, described(error))

@@ -62,6 +62,7 @@ class LeaseFacts(NamedTuple):
     receipt: Receipt | None
     slot: int | None
     """What `Holder.slot_key` returns."""
+    held_until: float
 
 
 def frame(*items: object) -> bytes:

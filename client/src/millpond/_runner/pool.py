@@ -23,6 +23,7 @@ from itertools import count
 from typing import Any, Final
 
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
+from millpond._platform import system
 from millpond._runner.failures import DescribedError
 from millpond._runner.frames import LeaseFacts
 from millpond._runner.handlers import Executor, Handlers, Source, Work
@@ -242,8 +243,8 @@ class ProcessHandlers(Handlers):
             self._send_job(child, message)
 
     def _send_job(self, child: _Child, message: Message[Any, Any]) -> None:
-        """Give a message to a process, or settle the message here if it is cancelled or cannot be sent."""
-        if message.is_cancelled:  # while it waited to run alone
+        """Give a message to a process, or settle the message here if it must not begin or cannot be sent."""
+        if message.is_cancelled or system.boottime() >= message.lease.held_until():  # it may have waited
             message.release()
             return
         if message.bad is not None:
@@ -435,7 +436,13 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
     }
     lease = message.lease
     lease_facts = LeaseFacts(
-        lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, lease.slot_key()
+        lease.failures,
+        lease.is_last,
+        lease.is_redriven,
+        lease.may_have_run(),
+        receipt,
+        lease.slot_key(),
+        lease.held_until(),
     )
     record = (*message[:6],)  # all fields but the headers
     contents = record, message.headers or None, attributes, lease_facts

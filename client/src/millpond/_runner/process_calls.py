@@ -15,14 +15,14 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from millpond._core.worker.messages import LocalHolder, Message, RemoteFailure, reason_of
-from millpond._runner.calls import RunnerCall, send_note
+from millpond._core.worker.messages import LocalHolder, Message, RemoteFailure, Verdict, reason_of
+from millpond._runner.calls import RunnerCall, callers_lease, send_note
 from millpond._runner.failures import described
 from millpond._runner.handlers import Work
 from millpond._runner.job import Handler, finished, is_asynchronous
 from millpond._runner.pool import ProcessHandlers
 from millpond._tracing.current import current_trace, in_trace
-from millpond.wire.errors import ClientClosed
+from millpond.wire.errors import ClientClosed, LeaseLost
 from millpond.wire.records.record import NO_HEADERS
 
 
@@ -33,11 +33,15 @@ class _CallLease(LocalHolder):
         super().__init__()
         self.call = call
         self._end = end
+        self._callers_lease = callers_lease.get()
         self.ended = asyncio.Event()
         self.outcome: tuple[Any, BaseException | None] | None = None
         """The result and the exception that the caller will get, once one of them is known."""
         self.is_stopped = False
         """Whether the call is to stop. The pool sees that as a cancelled message."""
+
+    def held_until(self) -> float:
+        return super().held_until() if self._callers_lease is None else self._callers_lease.held_until()
 
     def is_cancelled(self, _message: Message[Any, Any]) -> bool:
         return self.is_stopped
@@ -113,7 +117,8 @@ class ProcessCalls:
         lease = _lease_of(message)
         del self._running[lease.call]
         if lease.outcome is None:
-            lease.call.end(None, RemoteFailure(message.reason))
+            is_released = message.outcome is Verdict.RELEASE
+            lease.call.end(None, LeaseLost(id=message.id) if is_released else RemoteFailure(message.reason))
         else:
             result, error = lease.outcome
             lease.call.end(result, error)

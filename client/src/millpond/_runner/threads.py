@@ -21,6 +21,7 @@ from typing import Any, Final
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.prefetcher import AHEAD_SECONDS as GIVE_BACK_SECONDS
 from millpond._core.worker.prefetcher import SOON_SECONDS
+from millpond._platform import system
 from millpond._runner.handlers import Executor, Handlers, Source, Work
 from millpond._runner.job import call_with_hooks, end_forked_child, finished, needs_awaiting
 from millpond._runtime import process
@@ -163,10 +164,13 @@ class ThreadHandlers(Handlers):
         claims = executor.claims
         forks = process.forks
         call = partial(call_with_hooks, self._call, work.arounds) if work.arounds else self._call
+        boottime = system.boottime
         failure: BaseException | None = None
         try:
             while (message := self._next_message()) is not None:
-                if message.is_cancelled:  # while it was in the inbox
+                # While it was in the inbox, it may have been cancelled, or have lost its lease (rule Q2).
+                lease = message.lease
+                if lease.is_cancelled(message) or boottime() >= lease.held_until():
                     message.put_back()
                     executor.done += 1
                     continue

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import threading
 import time
@@ -779,6 +780,10 @@ class _LeaseHolder:
         because it lasts as long as the process.
         """
         return not self._is_fresh
+
+    def held_until(self) -> float:
+        """Return infinity: the lease lasts as long as the process."""
+        return math.inf
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the message was cancelled while this worker held it."""

@@ -33,7 +33,9 @@ from millpond._core.worker.messages import Message
 from millpond._jobs.backend_types import Put
 from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.status import FAILED_MS, Progress, Status, first_wait
+from millpond._platform import system
 from millpond._platform.background import Tasks
+from millpond._runner.calls import callers_lease
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
 from millpond._runtime.crossing import Crossing
@@ -67,7 +69,7 @@ from millpond.tasks.hooks import LoopUser
 from millpond.tasks.session import worker_name
 from millpond.tasks.task import Task
 from millpond.wire.companions import DUE
-from millpond.wire.errors import InvalidArguments, InvalidConfig, MillpondError, StorageFull
+from millpond.wire.errors import InvalidArguments, InvalidConfig, LeaseLost, MillpondError, StorageFull
 
 THREADS_MAX: Final = 10_000
 """Threads start on demand, and the lanes' concurrency bounds how many are in use."""
@@ -334,7 +336,7 @@ class Dispatch:
         self._seats[id(message)] = lane, seat
         has_place = False
         try:
-            has_place = await lane.enter(seat, group)
+            has_place = await lane.enter(seat, group) and system.boottime() < message.lease.held_until()
         finally:
             if not has_place:
                 gate.put_back(message)
@@ -388,6 +390,10 @@ class Dispatch:
         message beyond that.
         """
         call = admission.delivery.call
+        # A job without retries has begun with its admission, and no other worker runs it (rule J26).
+        may_go_back = bool(task.settings.waits_of(call))
+        if may_go_back and system.boottime() >= message.lease.held_until():  # rule Q2
+            return AttemptOutcome("snooze")
         limit_s = task.settings.time_limit
         started_ms = self._port.now_ms()
         job.limit_at = self._loop.time() + (limit_s or math.inf)
@@ -417,9 +423,15 @@ class Dispatch:
                     admission.has_output,
                     admission.notes_renames,
                 )
-                return await self._pool.call(
-                    request, time_limit=limit_s, on_note=partial(self._take_note, job)
-                )
+                token = callers_lease.set(message.lease if may_go_back else None)
+                try:
+                    return await self._pool.call(
+                        request, time_limit=limit_s, on_note=partial(self._take_note, job)
+                    )
+                except LeaseLost:  # while the job waited for a process
+                    return AttemptOutcome("snooze")
+                finally:
+                    callers_lease.reset(token)
             if not task.is_async:
                 fast = FastJob(message, admission) if is_alone else None
                 return await self._threads.call((task, job, call, fast), time_limit=limit_s)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from millpond._core.receipts import Receipt
@@ -39,8 +40,22 @@ class Loop(Protocol):
     def time(self) -> float:
         """Return the time on the loop's clock."""
 
+    def boottime(self) -> float:
+        """Return the time on a clock that also runs while the machine is suspended."""
+
     def wait(self, awaitable: Callable[[], Awaitable[None]], timeout: float | None) -> None:
         """Block a thread other than the loop's until the awaitable is done. Raises TimeoutError."""
+
+
+@dataclass(slots=True)
+class Subscription:
+    """What the leases from one subscription to a partition share.
+
+    A later subscription has its own, because a broker does not say which leases it lets a worker reclaim.
+    """
+
+    held_until: float
+    """None of the leases can end before this `Loop.boottime` (rule Q2). Each pong moves it."""
 
 
 class Inbox:
@@ -114,6 +129,7 @@ class Lease:
         "shift",
         "slot",
         "start",
+        "subscription",
         "ticket",
     )
 
@@ -122,6 +138,7 @@ class Lease:
     ) -> None:
         start, end = records
         self.partition = partition
+        self.subscription = partition.subscription
         self.ticket = ticket
         self.start = start
         self.end = end
@@ -177,6 +194,10 @@ class Lease:
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the messages under an earlier lease, or a later one."""
         return self._inbox.loop.time() >= self.fresh_until
+
+    def held_until(self) -> float:
+        """The `Loop.boottime` from which the lease may have ended."""
+        return self.subscription.held_until
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the broker has reported the message as cancelled."""

@@ -7,6 +7,7 @@ A `Message` is a record with a lease behind it. Its first outcome counts, and la
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Generator
 from enum import StrEnum
 from hashlib import blake2b
@@ -80,6 +81,9 @@ class Holder(Protocol):
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the message under another lease. May be called in any thread."""
 
+    def held_until(self) -> float:
+        """The `boottime` from which the lease may have ended, so that no handler may begin (rule Q2)."""
+
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether somebody has cancelled the message. May be called in any thread."""
 
@@ -122,6 +126,10 @@ class LocalHolder:
     def may_have_run(self) -> bool:
         """Whether this is not the first attempt."""
         return self.failures > 0
+
+    def held_until(self) -> float:
+        """Return infinity: nobody can take the message away."""
+        return math.inf
 
     def is_cancelled(self, _message: Message[Any, Any], /) -> bool:
         """Return False: nobody can cancel the message."""

@@ -74,6 +74,7 @@ class Prefetcher:
         self.concurrency = concurrency
         self.handlers = concurrency
         """How many of its handlers the worker wants to use at present."""
+        self._boottime = loop.boottime
         self.inbox = Inbox(loop, wake, hurry or wake)
         self.tiers = [
             Tier(priority, weight, reading, self.inbox, order, keyless_order=keyless_order)
@@ -125,6 +126,7 @@ class Prefetcher:
 
     def take(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
         """Return a handler's next message, or None. Messages past their time to live are expired and skipped.
+        Those whose lease may have ended are released (rule Q2).
 
         This runs for every message. `clock` is called only if the message can expire, or if there are
         suspects.
@@ -145,6 +147,9 @@ class Prefetcher:
             tier.taken += 1
             if tier is self._tier_to_ask:  # it has had its turn
                 self._tier_to_ask = self._overdue_tier = None
+            if self._boottime() >= message.lease.held_until():
+                message.put_back()
+                continue
             if not ready.may_expire or message.expires_at is None:
                 return message
             if clock() < message.expires_at:
@@ -168,9 +173,14 @@ class Prefetcher:
         if self.working and now - self._held_since < HOLD_SECONDS:
             return None
         self._held_since = None
-        self._running_suspect = tier.suspects.popleft()
-        self._taken_outside_ready += 1
-        return self._running_suspect
+        while tier.suspects:
+            suspect = tier.suspects.popleft()
+            self._taken_outside_ready += 1
+            if self._boottime() < suspect.lease.held_until():
+                self._running_suspect = suspect
+                return suspect
+            suspect.put_back()
+        return self.take(clock)
 
     def _next_tier(self) -> Tier | None:
         """Choose among the tiers with ready messages, by weighted round robin."""

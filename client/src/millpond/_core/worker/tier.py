@@ -26,7 +26,7 @@ from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, Refused, open_batch
 from millpond._core.worker.key_order import KeyOrder
-from millpond._core.worker.lease import Inbox, Lease, Outcome
+from millpond._core.worker.lease import Inbox, Lease, Outcome, Subscription
 from millpond._core.worker.messages import Message, Verdict
 from millpond._core.worker.ready import Now, Part, Ready, lease_of
 from millpond.wire.companions import DEAD_LETTERS
@@ -85,6 +85,11 @@ fail-overs take ten seconds (rules Q2 and Q3).
 A lease counts as fresh only within both bounds. This one covers leases that arrive late, because the process
 stood still.
 """
+CONFIRMED_SECONDS: Final = 4.5
+"""Messages may begin for this long after the sending of their subscription, or of a ping that the broker has
+answered. The stream may break right after that, which leaves five seconds (rule Q2). It is longer than
+IDLE_PING_SECONDS, so that a healthy worker has its next pong in time.
+"""
 
 SUSPECT_DEATHS: Final = 2
 """A message is handled alone after this many workers have died with it (rule Q6)."""
@@ -117,6 +122,8 @@ class Partition:
     retry_at: float = 0.0
     """No new subscription is tried before this time, unless the leader epoch changes."""
     subscribed_at: float = 0.0
+    subscription: Subscription = field(default_factory=lambda: Subscription(held_until=0.0))
+    """The latest one, which may have ended."""
     failing_since: float | None = None
     """When the current series of failed subscriptions began; None if there is none."""
     leases: dict[int, Lease] = field(default_factory=dict)
@@ -247,7 +254,7 @@ class Stream:
     topped_up_at: float = 0.0
     pinged_at: float = 0.0
     ping: int = 0
-    """The number of the latest ping."""
+    """The number of the latest ping, which is its `Loop.boottime` in ms."""
     is_answered: bool = False
     """Whether the broker has sent anything."""
     confirmed_at: float = field(init=False)
@@ -268,6 +275,12 @@ class Stream:
             partition.order is not None and partition.order.has_successors
             for partition in self.partitions.values()
         )
+
+    def confirm(self, pong: int) -> None:
+        """Handle a pong, after the subscriptions that the same response ends. It vouches for the others."""
+        held_until = pong / 1000 + CONFIRMED_SECONDS
+        for partition in self.partitions.values():
+            partition.subscription.held_until = max(partition.subscription.held_until, held_until)
 
     def may_have_backlog(self, now: float) -> bool:
         """Whether the broker has used up its credit, except for a top-up that may not have reached it yet."""
@@ -346,7 +359,7 @@ class Tier:
         self._arrived = 0
         """How many messages had entered `ready` by the latest arrival. `taken` counts the same messages."""
         self._last_number = 0
-        """The latest number of a handle, an outcome or a ping. They share one sequence."""
+        """The latest number of a handle or an outcome. They share one sequence."""
 
     # --- streams --------------------------------------------------------------------------------------
 
@@ -395,6 +408,7 @@ class Tier:
             partition.handle = self._next_number()
             partition.leader_epoch = epoch
             partition.subscribed_at = now
+            partition.subscription = Subscription(self._inbox.loop.boottime() + CONFIRMED_SECONDS)
             stream.partitions[partition.handle] = partition
             stream.start.append(partition)
         return opened
@@ -542,11 +556,13 @@ class Tier:
         stream.credit += credit
 
         ping = 0
+        boottime = self._inbox.loop.boottime()
         unpinged_s = now - stream.pinged_at
+        was_suspended = boottime - stream.ping / 1000 >= CONFIRMED_SECONDS  # `now` has stood still then
         is_holder_ping_due = unpinged_s >= PING_SECONDS and stream.has_messages
-        if is_holder_ping_due or unpinged_s >= IDLE_PING_SECONDS:
+        if is_holder_ping_due or unpinged_s >= IDLE_PING_SECONDS or was_suspended:
             stream.pinged_at = now
-            stream.ping = ping = self._next_number()
+            stream.ping = ping = max(1, int(1000 * boottime))
         revoke = stream.is_revoked
         stream.is_revoked = False
         return Request(starts, credit, outcomes, ping, revoke, is_awaited, credit_bytes)

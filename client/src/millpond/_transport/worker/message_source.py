@@ -19,6 +19,7 @@ from typing import Any, Final
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import Prefetcher
+from millpond._platform import system
 from millpond._platform.background import Tasks
 from millpond._runner import forks
 from millpond._runner.handlers import Handlers, Work
@@ -45,6 +46,7 @@ class _Loop:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self.boottime = system.boottime
 
     def time(self) -> float:
         return self._loop.time()
@@ -57,6 +59,15 @@ class _Loop:
             await awaitable()
 
         asyncio.run_coroutine_threadsafe(done(), self._loop).result(timeout)
+
+
+def _still_held(messages: list[Message[Any, Any]]) -> list[Message[Any, Any]]:
+    """Release the messages whose leases may have ended while a poll has waited, and return the others."""
+    now = system.boottime()
+    for message in messages:
+        if now >= message.lease.held_until():
+            message.put_back()
+    return [message for message in messages if message.outcome is None]
 
 
 class MessageSource:
@@ -182,6 +193,7 @@ class MessageSource:
         is_late = False
         try:
             while not self.is_over:
+                messages = _still_held(messages)
                 while len(messages) < messages_max and (message := take()) is not None:
                     messages.append(message)
                 is_full = len(messages) >= max(1, messages_max)

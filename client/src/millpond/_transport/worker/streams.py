@@ -25,7 +25,16 @@ from millpond._core.refusals import stays_read_only
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
-from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Request, Settled, Stream, Tier
+from millpond._core.worker.tier import (
+    HUNGRY_SECONDS,
+    IDLE_PING_SECONDS,
+    Leased,
+    Partition,
+    Request,
+    Settled,
+    Stream,
+    Tier,
+)
 from millpond._platform.background import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.connection import this_process
@@ -357,8 +366,11 @@ class WorkerStreams:
                 stream.heard_at = max(stream.heard_at, pump.progress_at)
                 if stream.is_silent(self._loop.time()):
                     return InternalError(reason=f"broker {stream.broker} does not answer pings")
-                due = self._loop.time() + IDLE_POLL_SECONDS
-                await pump.wait(self._view_changed, timeout=IDLE_POLL_SECONDS)
+                # A ping must not be late, or messages could not begin until its pong (rule Q2).
+                ping_in_s = stream.pinged_at + IDLE_PING_SECONDS - self._loop.time()
+                wait_s = min(IDLE_POLL_SECONDS, ping_in_s + 0.001) if ping_in_s > 0 else IDLE_POLL_SECONDS
+                due = self._loop.time() + wait_s
+                await pump.wait(self._view_changed, timeout=wait_s)
                 # If the wait ended late, the program has blocked the event loop. Nothing could be heard in
                 # that time, so it does not count as the broker's silence.
                 stream.heard_at += max(0.0, self._loop.time() - due)
@@ -475,6 +487,8 @@ class WorkerStreams:
             if needs_request or (_holds_up_messages(stream) and stream in self._gathering):
                 self._hurry(stream)
         self._receive_notices(stream, response, now.s)
+        if response.pong:
+            stream.confirm(response.pong)
         if response.leased or response.settled:
             self._progress()
             if self._prefetch_timer is None:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from millpond._core.worker.messages import Limit, Message
 from millpond._jobs.call import TaskCall
+from millpond._platform import system
 from millpond._platform.background import Tasks
 from millpond.tasks._working.overflow import Overflow
 from millpond.tasks.backends.base import LaneWorker
@@ -169,6 +170,9 @@ class Gate:
 
     async def enter(self, message: Message[Any, Any], call: TaskCall, needs_process: bool) -> bool:
         """Take the places of a job until `leave`, or else give its message back and return False."""
+        if system.boottime() >= message.lease.held_until():  # rule Q2
+            self.put_back(message)
+            return False
         if self._queue.free and not (needs_process or self._kept or self._is_closed):
             # The hot path: the job needs only a place of its queue, one is free, and none is kept for it.
             self._queue.free -= 1
@@ -190,9 +194,10 @@ class Gate:
                         self._turn_away(message, call, budget, has_rare_token=has_rare_token)
                         return False
                 taken.append(budget)
-            if not self._is_closed:
+            may_begin = not self._is_closed and system.boottime() < message.lease.held_until()
+            if may_begin:
                 self._inside[id(message)] = taken, self._now()
-            return not self._is_closed
+            return may_begin
         finally:
             if id(message) not in self._inside:
                 self.put_back(message)

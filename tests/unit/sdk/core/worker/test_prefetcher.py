@@ -251,6 +251,29 @@ async def test_messages_that_cannot_begin_soon_are_given_back_but_not_by_a_worke
     assert found == [(0, 400, "ack"), (401, 600, "release")]
 
 
+@pytest.mark.parametrize("deaths", [0, 2])
+async def test_after_a_suspension_prefetched_messages_are_released_and_the_broker_is_pinged(deaths):
+    worker = Worker()
+    worker.leases(1, [b""] * 3, deaths=deaths)
+    worker.desk.inbox.loop.suspended_s = 5.0
+    assert worker.desk.take(float) is None
+    request = worker.desk.request(worker.stream, 0.0)
+    found = [(each.start, each.end, each.verdict, each.is_unstarted) for _, _, each in request.outcomes]
+    assert found == [(0, 3, "release", True)]
+    worker.stream.confirm(request.ping)
+    assert worker.lease(2) is not None
+
+
+async def test_a_pong_does_not_vouch_for_the_leases_of_a_subscription_that_has_ended():
+    worker = Worker()
+    worker.leases(1, [b""] * 2)
+    worker.stream.tier.ended(worker.stream, 1, 0.0)
+    assert worker.desk.take(float) is not None, "a failover interrupts nothing"
+    worker.desk.inbox.loop.now = 5.0
+    worker.stream.confirm(5000)
+    assert worker.desk.take(float) is None
+
+
 async def test_a_busy_broker_does_not_keep_others_from_being_asked():
     """Each has a partition with a backlog."""
     worker = Worker()
@@ -259,6 +282,7 @@ async def test_a_busy_broker_does_not_keep_others_from_being_asked():
         stream = tier.streams[broker] = Stream(tier, broker, 0.0)
         partition = Partition(TopicPartition("jobs", broker), b"%d" % broker * 16, broker=broker, handle=1)
         tier.partitions[partition.topic_id, broker] = stream.partitions[1] = partition
+        stream.confirm(1)
     data = bytes(encode_batch([b""], 0).data)
     seen = []
     for number in range(300):

@@ -8,7 +8,7 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.key_order import KeyOrder
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._core.worker.ready import Now
-from millpond._core.worker.tier import Leased, Partition, Settled, Stream
+from millpond._core.worker.tier import CONFIRMED_SECONDS, Leased, Partition, Settled, Stream
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.records.batch import encode_batch
 from millpond.wire.records.header import HEADER_BYTES
@@ -21,9 +21,13 @@ class Loop:
     """The running loop, as leases need it."""
 
     now = 0.0
+    suspended_s = 0.0
 
     def time(self):
         return self.now
+
+    def boottime(self):
+        return self.now + self.suspended_s
 
     def new_future(self):
         return asyncio.get_running_loop().create_future()
@@ -42,6 +46,7 @@ class Worker:
         for tier in self.desk.tiers:
             stream = tier.streams[1] = Stream(tier, 1, 0.0)
             partition = Partition(TopicPartition("jobs", 0), tier.priority.encode(), broker=1, handle=1)
+            partition.subscription.held_until = CONFIRMED_SECONDS
             partition.order = None if order == "none" else KeyOrder()
             tier.partitions[partition.topic_id, 0] = stream.partitions[1] = partition
         self.stream = self.desk.tiers[0].streams[1]

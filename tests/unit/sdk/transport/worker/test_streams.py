@@ -12,6 +12,7 @@ from millpond._core.worker.key_order import KeyOrder
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._core.worker.tier import Request, Stream
 from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
+from tests.unit.sdk.core.worker.workers import Loop
 
 
 async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothing_to_send() -> None:
@@ -36,7 +37,7 @@ def a_pause(*, credit, ready=0, is_ordered=False, has_outcome=True):
     """Return the streams of a worker that handles 200 messages a second, a pause of its one stream, and a
     list that notes each time the stream's writer is woken.
     """
-    prefetcher = Prefetcher(1, Reading(), loop=None, wake=lambda: None)
+    prefetcher = Prefetcher(1, Reading(), loop=Loop(), wake=lambda: None)
     prefetcher._pace = 200.0
     if has_outcome:
         prefetcher.inbox.messages.append(object())
@@ -96,7 +97,7 @@ async def test_the_acks_of_jobs_gather_longer_while_their_broker_is_in_no_hurry(
 
 @pytest.mark.parametrize(("keys", "pauses"), [("ab", True), ("aa", False)])
 async def test_requests_do_not_pause_while_a_message_waits_behind_its_key(keys, pauses):
-    prefetcher, order = Prefetcher(1, Reading(), loop=None, wake=lambda: None), KeyOrder()
+    prefetcher, order = Prefetcher(1, Reading(), loop=Loop(), wake=lambda: None), KeyOrder()
     for offset, key in enumerate(keys):
         order.add(offset, key, None)
     stream = Stream(prefetcher.tiers[0], 1, 0.0, {1: SimpleNamespace(order=order)})
@@ -107,7 +108,7 @@ async def test_requests_do_not_pause_while_a_message_waits_behind_its_key(keys, 
 
 
 def test_a_worker_waits_longer_for_a_broker_that_has_not_reached_its_last_stream():
-    tier = Prefetcher(1, Reading(), loop=None, wake=lambda: None).tiers[0]
+    tier = Prefetcher(1, Reading(), loop=Loop(), wake=lambda: None).tiers[0]
     for is_answered, is_given_up in (False, True), (False, False), (True, True), (False, True):
         stream = tier.streams[1] = Stream(tier, 1, 0.0, is_answered=is_answered)
         assert (stream.is_silent(10.0), stream.is_silent(60.0)) == (is_given_up, True)
