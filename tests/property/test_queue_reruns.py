@@ -83,7 +83,9 @@ def test_replay_delivers_what_it_previews_and_nothing_older_aborted_or_filtered(
                     await atomic.send("jobs", b"aborted", key=b"mine")
                     raise ZeroDivisionError
             await producer.send("jobs", b"foreign", key=b"other")
-            await producer.send("jobs", b"urgent", key=b"mine", priority="high")
+            await producer.send(
+                "jobs", b"urgent", key=None if "order" in settings else b"mine", priority="high"
+            )
             await drain(client, lambda it: it.reject("no") if it.value == b"dead" else it.ack())
             await producer.send("jobs", b"purged", key=b"mine")
             await admin.purge("jobs", "g")

@@ -662,6 +662,8 @@ class Broker:
 
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
         session.has_depth = self.queues().backlogs.has_depth
+        session.is_priority_topic = self.queues().priorities.is_priority_topic
+        session.check_priority = self.queues().priorities.check_batch
         session.has_space = self._reserve.has_room
         self.metrics.produce_streams += 1
         self._streams[session] = current().client_id

@@ -52,13 +52,13 @@ async def redrive(client: Client, jobs: str) -> None:
 # --- redriving ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("order", ["none", "key"])
+@pytest.mark.parametrize(("order", "priority"), [("none", "critical"), ("key", "normal")])
 async def test_a_redriven_message_is_the_one_that_died(
-    client: Client, producer: Sending, jobs: str, order: Any
+    client: Client, producer: Sending, jobs: str, order: Any, priority: Any
 ) -> None:
     """Rule Q10: it has its id and topic, and comes to workers that take only its priority."""
-    await producer.send_many(jobs, [b"done", b"done", b"dies"], keys=[b"a", b"b", b"c"], priority="critical")
-    async with client.worker(jobs, group=jobs, priorities="critical", order=order, retries=[0]) as worker:
+    await producer.send_many(jobs, [b"done", b"done", b"dies"], keys=[b"a", b"b", b"c"], priority=priority)
+    async with client.worker(jobs, group=jobs, priorities=priority, order=order, retries=[0]) as worker:
         *others, first = await take(worker, 3)
         for message in others:
             message.ack()
@@ -313,7 +313,7 @@ async def test_a_topic_grows_only_when_its_ordered_queues_are_empty(
 ) -> None:
     await client.admin.alter_queue(jobs, jobs, order="key")
     await client.admin.alter_queue(jobs, f"{jobs}-unordered", lease=60)
-    await producer.send(jobs, b"job", key=b"a", priority="high")
+    await producer.send(jobs, b"job", priority="high")
     with pytest.raises(InvalidRequest, match="keeps an order and has not settled 1 messages"):
         await client.admin.alter_topic(jobs, partitions=4, reorder_keys=True)
     await client.admin.purge(jobs, jobs)

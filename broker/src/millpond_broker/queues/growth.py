@@ -138,6 +138,16 @@ class Growth:
         places = [(topic, number) for number in range(len(topic.partitions))]
         return sum(answer.unsettled for answer in await self._ask_all(partial(_Count, group), places))
 
+    async def has_keys(self, topic: TopicImage) -> bool:
+        """Whether a topic has keyed records. Raises BrokerNotReady."""
+        places = [(topic, number) for number in range(len(topic.partitions))]
+        return any(answer.has_keys for answer in await self._ask_all(_Search, places))
+
+    async def is_in_order(self, topic: TopicImage, group: str) -> bool:
+        """Whether a queue's settings or workers ask for an order. Raises BrokerNotReady."""
+        (answer,) = await self._ask_all(partial(_Count, group), [(topic, 0)])  # workers are in all partitions
+        return bool(answer.is_in_order)
+
     async def _ask_all(self, question: _Question, places: Sequence[tuple[TopicImage, int]]) -> list[Any]:
         """Ask the leaders of these partitions, AT_ONCE at a time. Raises the first error."""
         answers = []

@@ -62,6 +62,7 @@ from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.figures import QueueCensus
 from millpond_broker.queues.growth import FOR_LEADER, Growth
 from millpond_broker.queues.metrics import QueueGauges
+from millpond_broker.queues.priority_guard import PriorityGuard
 from millpond_broker.queues.rates import Rates
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.queues.registry import QueueRegistry
@@ -169,6 +170,7 @@ class WorkQueues:
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
         self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)
+        self.priorities: Final = PriorityGuard(metadata, self._dispatchers, self.growth)
         self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
 
@@ -528,6 +530,7 @@ class WorkQueues:
     def session(self) -> WorkSession:
         """Return the session for a worker's new stream."""
         session = WorkSession(self._dispatchers, self._clock, self._is_redriven)
+        session.is_priority_topic = self.priorities.is_priority_topic
         self._sessions[session] = None
         return session
 

@@ -126,6 +126,15 @@ class PartitionWork:
 
     def ready(self) -> int:
         if not self.is_connected:
+            if self._would_order_priority():
+                reason = (
+                    f"this worker's order would not cover the messages in {self.partition.name.topic!r};"
+                    " stop sending with a priority, and let a worker without an order finish those first"
+                )
+                self.end(InvalidRequest(reason=reason))
+                # The dispatcher may be iterating over its subscriptions.
+                asyncio.get_running_loop().call_soon(self.dispatcher.leave, self)
+                return 0
             self._connect()
         return self.session.ready(self)
 
@@ -133,6 +142,18 @@ class PartitionWork:
         """Go on after a wait for the disk. If this worker has no credit left, another may."""
         self.session.ready(self)
         self.dispatcher.wake()
+
+    def _would_order_priority(self) -> bool:
+        """Whether only this worker asks for an order, and its group is new to a priority that has messages. A
+        group that has worked in the priority may finish them (rule Q8).
+        """
+        table, log = self.dispatcher.table, self.partition.log
+        if self.session.options.terms.order == "none" or table is None or log is None:
+            return False
+        if table.is_in_order or not table.is_new or self._start.begin is not None:
+            return False
+        has_messages = log.log_end > max(log.log_start, table.progress.head)
+        return has_messages and self.session.is_priority_topic(self.partition.topic_id)
 
     def _connect(self) -> None:
         """Add the worker to the lease table, which lets it reclaim what it holds."""
@@ -195,6 +216,7 @@ class WorkSession:
         self.admit: Callable[[bytes, str], None] = lambda _topic_id, _group: None
         """Raises Forbidden unless the caller may work on the topic for the group."""
         self.may_dead_letter: MayDeadLetter = lambda _topic_id, _is_needed: True
+        self.is_priority_topic: Callable[[bytes], bool] = lambda _topic_id: False
         self._dispatchers = dispatchers
         self._options: WorkerOptions | None = None
         self._is_redriven = is_redriven
@@ -346,6 +368,7 @@ class WorkSession:
                 continue
             if not work.dispatcher.may_lease:
                 work.dispatcher.wake()  # so that the dispatcher disconnects its workers
+                self._pong = 0  # a pong would confirm leases that another leader may have ended (rule Q2)
             elif not table.renew(work.worker, now):
                 self._leave(work, BrokerNotReady(reason="the worker was silent for too long"))
         self.wake()

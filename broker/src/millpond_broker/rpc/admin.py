@@ -81,6 +81,8 @@ class AdminService:
 
     async def _create(self, request: admin_pb2.CreateTopicRequest) -> admin_pb2.TopicResponse:
         quota = meter()
+        if request.companion_of:
+            await self._broker.queues().priorities.check_companion(request.name, request.companion_of)
         topic, version = await self._broker.topics().create(
             request.name,
             partitions=request.partitions,
@@ -240,6 +242,11 @@ class AdminService:
 
     async def _alter_queue(self, request: admin_pb2.AlterQueueRequest) -> admin_pb2.QueueResponse:
         _check_order(self._broker.metadata(), request)
+        # An order that nobody has chosen must not keep a new queue from its messages.
+        if "order" in request.set and "order" not in request.fallbacks:
+            await self._broker.queues().priorities.check_order(
+                request.topic, request.group, request.set["order"]
+            )
         topic, version = await self._broker.queues().registry.alter(
             request.topic,
             request.group,

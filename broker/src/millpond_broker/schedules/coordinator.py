@@ -35,10 +35,11 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.queues.priorities import check_priority
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of, instant, target_of
 from millpond_broker.core.schedules.events import CODEC, Cancelling, Opened
 from millpond_broker.core.schedules.machine import Produce, Release, Remove, Schedule, ScheduleMachine
-from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
+from millpond_broker.core.schedules.messages import NEW, NORMAL, Message, decode_message, encode_message
 from millpond_broker.core.schedules.requests import (
     NewMessage,
     validated_message,
@@ -372,6 +373,8 @@ class ScheduleCoordinator:
                     raise BrokerNotReady(reason=f"topic {topic.name!r} is being restored from a backup")
                 if new.stored_id and partition_of(topic.name, new.stored_id) != self._number:
                     raise InvalidRequest(reason=f"id {new.stored_id!r} does not belong to this partition")
+                if new.priority != NORMAL:
+                    check_priority(self._metadata.image, topic, has_key=new.key is not None)
                 message = validated_message(new, topic, now_ms, limits.batch_bytes_max)
                 message = with_start_of_delay(message, new, now_ms)
                 stored.append(self._with_owner(message, guard))

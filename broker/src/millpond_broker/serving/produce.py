@@ -102,6 +102,9 @@ class ProduceSession:
         """Whether the disk has room for this many bytes, whatever they are. If so, `check_room` is only
         called for topics with a depth.
         """
+        self.is_priority_topic: Callable[[bytes], bool] = lambda _topic_id: False
+        self.check_priority: Callable[[Partition, bytes, int | None], None] = lambda *_batch: None
+        """Raises InvalidRequest if a queue's order excludes a batch of a priority topic (rule Q8)."""
         self._is_coalescing = False
         """Whether a batch of this stream waits in the `AppendCoalescer`. Only one may."""
         self.checks: RecordChecks | None = None
@@ -261,7 +264,7 @@ class ProduceSession:
         arrival = (self._received_at, now_ms - int(1000 * (self._clock.monotonic() - self._received_at)))
         has_space = self.has_space(size_of(batches))
         allowed_topic_id = None
-        has_depth = False
+        has_depth = has_priority = False
         for batch in batches:
             result = Result(batch.id, self, len(batch.data), arrival)
             try:
@@ -269,6 +272,7 @@ class ProduceSession:
                     self._check_may_write(batch.topic_id)
                     allowed_topic_id = batch.topic_id
                     has_depth = self.has_depth(batch.topic_id)
+                    has_priority = self.is_priority_topic(batch.topic_id)
                 partition = self._partitions.find(batch.topic_id, batch.partition)
                 is_coalesced = False
                 if coalescer.has_begun(partition):
@@ -277,6 +281,8 @@ class ProduceSession:
                         coalescer.append_now(partition)  # this batch must not overtake those that wait there
                 if batch.follows is not None:
                     _check_producer_is_known(partition, batch, batch.follows)
+                if has_priority:
+                    self.check_priority(partition, batch.data, batch.first_epoch)
                 if has_depth or not has_space:
                     self._check_room(partition, batch)
                 if is_coalesced:
