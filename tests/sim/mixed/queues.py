@@ -87,6 +87,8 @@ class FailingWorker(QueueWorker):
         self._pauses, self._refused = pauses, refused
         super().__init__(context, name, subscription)
         self.options |= context.placing(subscription.name, "order", "fair")
+        if "priorities" in context.features:  # they exclude an order (rule Q8)
+            self.options.pop("order", None)
 
     async def _handle(self, message: Message[Any, Any]) -> None:
         if message.is_redriven and message.value is None:
