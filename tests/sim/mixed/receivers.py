@@ -160,7 +160,10 @@ class Receiver(Program):
             self._expect(is_final, "not-given-up", f"{value!r} comes a third time")
 
     async def _try_order(self, client: Client) -> None:
-        await self._settle(client, await self._receive(client, 1), "release")
+        has_priorities = f"{TOPIC}.high" in client.connection.view.topics
+        for message in await self._receive(client, 100 if has_priorities else 1):
+            # An unsettled message with a priority would exclude the order (rule Q8).
+            await self._settle(client, [message], "release" if message.topic == TOPIC else "ack")
         await self._alter(client, order="strict")
         got = await self._receive(client, 100)
         partitions = [(message.topic, message.partition) for message in got]
