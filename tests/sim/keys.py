@@ -12,6 +12,7 @@ import math
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any, Final
 from unittest.mock import patch
@@ -212,7 +213,7 @@ class Run:
 
         async def work(client: Client) -> None:
             async with client.worker(QUEUE[0], group=QUEUE[1], concurrency=4) as worker:
-                await worker.run(lambda message: self._handle(process, message))
+                await worker.run(partial(self._handle, process))
 
         process.run(work)
         self._workers.append(process)
