@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
+from millpond.wire.filters import parse_filter
 from millpond.wire.records.batch import Batch, decode_batch_parts
 from millpond_broker.core.queues.deferred.keys import ORDER, key_of_kind
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -71,8 +72,8 @@ class KeyDepths:
 def _counted_keys(table: LeaseTable, batch: Batch) -> Iterator[tuple[int, int]]:
     """Yield the position and the key of each record that the queue's filter accepts."""
     keys = enumerate(key_of_kind(ORDER, hashed) for hashed in record_keys(batch, KEY).hashes)
-    if table.filter_verdicts is None:
+    if not table.settings.filter:
         return keys
-    accepts = table.filter_verdicts.filter.accepts
+    accepts = parse_filter(table.settings.filter).accepts
     rows = (record for part in decode_batch_parts(batch) for record in part.records("", 0))
     return (it for it, record in zip(keys, rows, strict=True) if accepts([record.key], [record.headers])[0])
