@@ -42,6 +42,7 @@ _LIKELY: Final = (
         {
             "method AdminService/DrainBroker",
             "method AdminService/GiveUpDamaged",
+            "method AdminService/ListPausedKeys",
             "method BackupService/FindBatch",
         },
     ),
