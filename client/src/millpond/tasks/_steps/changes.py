@@ -13,7 +13,6 @@ are caches or connections.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from enum import Enum
 from functools import partial
@@ -66,7 +65,7 @@ class Snapshot:
         self._call = call
         self._arguments = arguments_of(call)
         self._nodes = nodes_of(self._arguments, known)
-        self._new = Counter[int]()
+        self._new: dict[int, int] = {}
         """By their ids: in how many places the changed objects have each new object."""
         self._numbers: dict[int, int] = {}
 
@@ -115,14 +114,14 @@ class Snapshot:
             parts = to_visit.pop()
             for part in parts if isinstance(parts, list) else parts.values():
                 if id(part) not in self._nodes and (form := form_of(type(part))) in _OF_DATA:
-                    self._new[id(part)] += 1
+                    self._new[id(part)] = self._new.get(id(part), 0) + 1
                     if self._new[id(part)] == 1:
                         to_visit.append(contents.read(part, form))
 
     def _has_shared_part(self, value: object) -> bool:
         """Whether a copy of a new value would separate one of its parts from another place that has it."""
         parts = nodes_of({0: value}, self._known).keys() - {id(value)}
-        return any(it in self._nodes or self._new[it] > 1 for it in parts)
+        return any(it in self._nodes or self._new.get(it, 0) > 1 for it in parts)
 
     def _change(self, node: Node, now: Any, doubt: str) -> Change | None:
         place = partial(Change, node.path, type(node.line[0].value).__name__)
@@ -175,7 +174,7 @@ class Snapshot:
             part = replace(part, items=tuple(self._part(it, holder, "", depth + 1) for it in items))
         else:
             part = Part(lost=f"a new {type(value).__name__} shares a part with another object")
-        if self._new[id(value)] > 1:
+        if self._new.get(id(value), 0) > 1:
             return replace(part, number=self._numbers.setdefault(id(value), len(self._numbers) + 1))
         return part
 

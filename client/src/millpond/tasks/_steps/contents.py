@@ -115,12 +115,16 @@ _slots_of: Final[Callable[[type], dict[str, MemberDescriptorType]]] = lru_cache(
 
 def attributes_of(value: object) -> dict[str, Any]:
     """Return all attributes that an instance holds. Reading them as usual could query a database."""
-    attributes = {}
-    with suppress(AttributeError):
-        attributes.update(object.__getattribute__(value, "__dict__"))
+    # This runs twice for each object of each step, and `suppress` would double its cost.
+    try:
+        attributes: dict[str, Any] = dict(object.__getattribute__(value, "__dict__"))
+    except AttributeError:
+        attributes = {}
     for name, slot in _slots_of(type(value)).items():
-        with suppress(AttributeError):  # it is not assigned yet
+        try:
             attributes[name] = slot.__get__(value)
+        except AttributeError:  # it is not assigned yet
+            continue
     return attributes
 
 
@@ -143,10 +147,13 @@ def captured_by(function: object) -> dict[str, CellType]:
 def read(value: Any, form: Form) -> Parts:
     """Return a copy of an object's parts. A container is read in one call, since threads may change it."""
     match form:
+        case "model" | "record" | "object" | "frame":
+            return attributes_of(value)
         case "dict":
             return dict.copy(value)
         case "sequence":  # a subclass may compute its items
-            return list(next(it for it in (list, tuple, deque) if isinstance(value, it)).__iter__(value))
+            base: Any = list if isinstance(value, list) else tuple if isinstance(value, tuple) else deque
+            return list(base.__iter__(value))
         case "set":
             return dict.fromkeys(set.copy(value))
         case "bytes":
@@ -162,8 +169,6 @@ def read(value: Any, form: Form) -> Parts:
         case "function":  # what a decorator of a module's function captures outlives the pass
             is_decorated_global = hasattr(value, "__wrapped__") and "<" not in value.__qualname__
             return {} if is_decorated_global or _is_ours(value) else captured_by(value)
-        case _:
-            return attributes_of(value)
 
 
 def digest_of_cells(value: Any, form: Form) -> bytes:

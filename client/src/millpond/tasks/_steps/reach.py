@@ -112,7 +112,8 @@ def nodes_of(arguments: dict[int | str, object], known: Globals) -> dict[int, No
             form = form_of(type(value))
             if form is None or id(value) in nodes or (form == "function" and not value.__closure__):
                 continue
-            if id(value) not in known.near:
+            is_private = parent is not None and parent.form in WITH_ATTRIBUTES and contents.is_private(key)
+            if not is_private and id(value) not in known.near:
                 node = nodes[id(value)] = _node(value, form, parent, key)
                 to_visit.append((node, _inspected_parts(node)))
     return nodes
@@ -135,6 +136,4 @@ def _node(value: object, form: Form, parent: Node | None, key: object) -> Node:
 def _inspected_parts(node: Node) -> Any:
     if isinstance(node.parts, list):
         return enumerate(node.parts)
-    if node.form in WITH_ATTRIBUTES:
-        return [item for item in node.parts.items() if not contents.is_private(item[0])]
     return () if node.digest else node.parts.items()
