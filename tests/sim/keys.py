@@ -224,7 +224,7 @@ class Run:
         key.begun.add(number)
         key.running[call] = process
         try:
-            await asyncio.sleep(self._random.choice((0.001, 0.01, 0.1)))
+            await asyncio.sleep(*self._random.choices((0.001, 0.01, 0.1, 1.5), (6, 6, 6, 1)))
         finally:
             is_excused = key.running.pop(call, None) is None
         if self._random.random() >= self._failure_share:
