@@ -388,3 +388,18 @@ def test_a_full_key_rejects_only_its_own_messages(has_workers):
             await client.admin.alter_queue("jobs", "g", order="none")
 
     play(scenario, brokers=1, voters=1)
+
+
+def test_a_full_key_has_room_again_after_its_workers_have_finished_and_gone():
+    log = Log()
+
+    async def scenario(_world, client):
+        await fill(client, {})
+        await client.admin.alter_queue("jobs", "g", depth_per_key=3)
+        for _ in range(2):
+            await send(client, [b"a"] * 3)
+            await work(client, log.handle)
+            await asyncio.sleep(400)
+
+    play(scenario, brokers=1, voters=1)
+    assert log.of(b"a") == [0, 1, 2] * 2

@@ -483,6 +483,10 @@ class Backlogs:
             (group, table.settings.since), KeyDepths()
         )
         if excess := depths.excess(table, parsed, log.log_end, depth):
+            cached = self._read.get((group, partition.topic_id, partition.name.partition))
+            if cached is not None and self._clock.monotonic() - cached.read_at >= READ_SECONDS:
+                self._is_missing.set()  # workers may have come, emptied the queue and gone since
+                raise BrokerNotReady(reason="the backlog of the queue's keys is being loaded")
             positions = positions_text(excess, POSITIONS_CHARACTERS_MAX)
             topic = partition.name.topic
             raise QueueFull(topic=topic, group=group, depth=depth, room=excess[0], positions=positions)
