@@ -52,6 +52,7 @@ type workLink struct {
 	starts     []*pb.WorkStart
 	pings      map[uint64]time.Time // when those without a pong were sent
 	pingedAt   time.Time
+	delayed    []*pb.WorkResponse // see due
 	credit     int
 	ready      []*job
 	readyBytes int
@@ -118,6 +119,22 @@ func (l *workLink) confirm(pong uint64) {
 		}
 	}
 	maps.DeleteFunc(l.pings, func(number uint64, _ time.Time) bool { return number <= pong })
+}
+
+// due returns the responses to handle now that this one has arrived. If its messages could not begin, it and
+// the later ones wait for a recent pong. They free no credit meanwhile, so a slow link drains (rule Q2).
+func (l *workLink) due(response *pb.WorkResponse, now time.Time) []*pb.WorkResponse {
+	isLate := len(l.delayed) > 0 || slices.ContainsFunc(response.Leased, func(leased *pb.LeasedMessages) bool {
+		p := l.partitions[leased.Handle]
+		return p != nil && isOutdated(p.confirmedAt, now)
+	})
+	responses := append(l.delayed, response)
+	if isLate && len(response.Ended) == 0 && isOutdated(l.pings[response.Pong], now) {
+		l.delayed = responses
+		return nil
+	}
+	l.delayed = nil
+	return responses
 }
 
 // plan finds the partitions of all priorities, and of their redriven dead letters (rules Q8 and Q10).
@@ -226,8 +243,13 @@ func (w *worker) linkTo(v *view, broker uint32, tier int) *workLink {
 		w.links = slices.DeleteFunc(w.links, func(other *workLink) bool { return other == l })
 		w.progress.notify()
 	}
+	arrived := func(response *pb.WorkResponse) {
+		for _, each := range l.due(response, time.Now()) {
+			w.receive(l, each)
+		}
+	}
 	l.link = openLink[pb.WorkRequest](&w.linkOwner, v, broker, pb.QueueService_Work_FullMethodName,
-		func(response *pb.WorkResponse) { w.receive(l, response) }, ended)
+		arrived, ended)
 	// Without FollowsOrder, the broker keeps a queue's order by leasing one message at a time (rule Q7).
 	l.send(&pb.WorkRequest{Worker: &pb.Worker{
 		Group:       w.group,

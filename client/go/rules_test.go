@@ -56,6 +56,18 @@ func TestAWorkerThatWakesUpBeginsNothingUntilAPingIsAnswered(t *testing.T) {
 	}
 }
 
+func TestMessagesThatArriveLateWaitForARecentPong(t *testing.T) {
+	now := time.Now()
+	l := &workLink{pings: map[uint64]time.Time{1: now.Add(-time.Minute), 2: now}}
+	l.partitions = map[uint64]*workPartition{1: {confirmedAt: now}}
+	leased := &pb.WorkResponse{Leased: []*pb.LeasedMessages{{Handle: 1}}}
+	equal(t, len(l.due(leased, now)), 1)
+	l.partitions[1].confirmedAt = l.pings[1]
+	equal(t, len(l.due(leased, now)), 0)
+	equal(t, len(l.due(&pb.WorkResponse{Pong: 1}, now)), 0)
+	equal(t, len(l.due(&pb.WorkResponse{Pong: 2}, now)), 3)
+}
+
 func TestAHandlerThatReturnsAfterItWasGivenUpSettlesNothing(t *testing.T) {
 	began, released := make(chan struct{}), make(chan struct{})
 	p := &workPartition{confirmedAt: time.Now().Add(time.Hour)}

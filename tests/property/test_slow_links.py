@@ -13,7 +13,7 @@ from millpond.backup import back_up
 from millpond_broker.access.identity import Identity
 from tests.sim.cluster import calls
 from tests.sim.cluster.network import End
-from tests.sim.cluster.script import play, state_of
+from tests.sim.cluster.script import play, state_of, within
 from tests.sim.loop import OWNER
 from tests.sim.mixed.admins import MemoryStore
 
@@ -60,6 +60,27 @@ def test_a_record_that_takes_half_a_minute_each_way_needs_no_second_stream(opene
                 if reader == "worker":
                     await record.ack()
             assert (opened["Produce"], opened["Fetch"] + opened["Work"], opened["Join"]) == (1, 1, 0)
+
+    play(story, brokers=1, voters=1)
+
+
+def test_a_worker_whose_pongs_wait_behind_its_messages_gets_each_message_once(opened):
+    count, size_bytes, handled = 6, 200_000, []
+
+    async def handle(message):
+        handled.append(message.offset)
+
+    async def story(_world, client):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.producer() as producer:
+            for _ in range(count):
+                await producer.send("t", LARGE[:size_bytes])
+        async with client.worker("t", group="g", concurrency=4) as worker:
+            run = asyncio.create_task(worker.run(handle))
+            await within(1.3 * count * size_bytes / BYTES_PER_SECOND, lambda: len(handled) == count)
+            await worker.close()
+            await run
+        assert (sorted(handled), opened["Work"]) == ([*range(count)], 1)
 
     play(story, brokers=1, voters=1)
 

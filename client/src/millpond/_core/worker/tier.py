@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -282,6 +282,16 @@ class Stream:
         for partition in self.partitions.values():
             partition.subscription.held_until = max(partition.subscription.held_until, held_until)
 
+    def is_recent(self, pong: int) -> bool:
+        """Whether a pong lets messages begin now. 0 stands for none."""
+        return pong > 0 and self.tier.boottime() < pong / 1000 + CONFIRMED_SECONDS
+
+    def is_unconfirmed(self, handles: Iterable[int]) -> bool:
+        """Whether messages of one of these subscriptions cannot begin before another pong."""
+        now = self.tier.boottime()
+        partitions = filter(None, map(self.partitions.get, handles))
+        return any(now >= partition.subscription.held_until for partition in partitions)
+
     def may_have_backlog(self, now: float) -> bool:
         """Whether the broker has used up its credit, except for a top-up that may not have reached it yet."""
         is_top_up_in_flight = self.credit == self.top_up and now - self.topped_up_at < HUNGRY_SECONDS
@@ -339,6 +349,7 @@ class Tier:
         """Since when free handlers have waited for this tier although its brokers have credit."""
         self._reading = reading
         self._inbox = inbox
+        self.boottime: Final = inbox.loop.boottime
         self._order = order
         self.is_ordered = False
         """Whether some partition has an order: that of the worker, or that of its queue."""
@@ -408,7 +419,7 @@ class Tier:
             partition.handle = self._next_number()
             partition.leader_epoch = epoch
             partition.subscribed_at = now
-            partition.subscription = Subscription(self._inbox.loop.boottime() + CONFIRMED_SECONDS)
+            partition.subscription = Subscription(self.boottime() + CONFIRMED_SECONDS)
             stream.partitions[partition.handle] = partition
             stream.start.append(partition)
         return opened
@@ -556,7 +567,7 @@ class Tier:
         stream.credit += credit
 
         ping = 0
-        boottime = self._inbox.loop.boottime()
+        boottime = self.boottime()
         unpinged_s = now - stream.pinged_at
         was_suspended = boottime - stream.ping / 1000 >= CONFIRMED_SECONDS  # `now` has stood still then
         is_holder_ping_due = unpinged_s >= PING_SECONDS and stream.has_messages

@@ -358,7 +358,8 @@ class WorkerStreams:
 
     async def _stream(self, link: Link, stream: Stream) -> MillpondError | None:
         """Run one stream until it ends, or its broker is silent or replaced. Return the error, if any."""
-        async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
+        arrive = partial(self._arrive, stream, list[pb.WorkResponse]())
+        async with StreamPump(self._tasks, link, QUEUES, "Work", arrive) as pump:
             pump.start_writer(self._writers[stream])
             while pump.is_running:
                 if stream.is_deserted(self._connection.view):
@@ -433,13 +434,29 @@ class WorkerStreams:
             yield until
         del self._gathering[stream]
 
+    def _arrive(self, stream: Stream, delayed: list[pb.WorkResponse], response: pb.WorkResponse) -> None:
+        """Receive a response. If its messages could not begin, delay it and the later ones until a recent
+        pong (rule Q2).
+
+        On a slow link the pongs queue behind the messages. Released messages would be sent again, and so keep
+        every pong late. Delayed ones free no credit, so the link drains.
+        """
+        stream.heard_at = self._loop.time()
+        stream.is_answered = True
+        if delayed or response.leased:
+            is_late = bool(delayed) or stream.is_unconfirmed(lease.handle for lease in response.leased)
+            delayed.append(response)
+            if is_late and not (response.ended or stream.is_recent(response.pong)):
+                return
+        for each in delayed or (response,):
+            self._receive(stream, each)
+        delayed.clear()
+
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
         """Pass one response of a broker to the prefetcher, and wake those who wait for its contents."""
         prefetcher = self._prefetcher
         tier = stream.tier
         now = Now(self._loop.time(), time.time() * 1000)
-        stream.heard_at = now.s
-        stream.is_answered = True
         if response.pong and response.pong == stream.ping:
             stream.confirmed_at = stream.pinged_at
 
