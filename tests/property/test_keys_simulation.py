@@ -54,7 +54,6 @@ BUGS = {
 }
 
 
-@pytest.mark.simulations
 @pytest.mark.parametrize("seed", range(6))
 def test_an_operators_work_on_keys_breaks_no_promise(seed):
     assert keys.run(seed)["purge"] > 0

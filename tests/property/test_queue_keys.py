@@ -270,7 +270,10 @@ def test_a_final_failure_can_pause_its_key(order, action, booked):
                 1,
             )
             broken.clear()
-            await getattr(admin, action)("jobs", "g", keys=[b"a"])
+            if order == "key":
+                await admin.pause_queue("jobs", "g", keys=[b"a"])
+                assert await admin.resume_queue("jobs", "g", keys=[b"a"]) == 0
+            assert await getattr(admin, action)("jobs", "g", keys=[b"a"]) == 1
         assert (await admin.describe_queue("jobs", "g")).dead == 3 - len(booked)
 
     play(scenario, brokers=1, voters=1)
@@ -390,12 +393,13 @@ def test_a_full_key_rejects_only_its_own_messages(has_workers):
     play(scenario, brokers=1, voters=1)
 
 
-def test_a_full_key_has_room_again_after_its_workers_have_finished_and_gone():
+@pytest.mark.parametrize("limit", ["depth", "depth_per_key"])
+def test_there_is_room_again_after_the_workers_have_finished_and_gone(limit):
     log = Log()
 
     async def scenario(_world, client):
         await fill(client, {})
-        await client.admin.alter_queue("jobs", "g", depth_per_key=3)
+        await client.admin.alter_queue("jobs", "g", **{limit: 3})
         for _ in range(2):
             await send(client, [b"a"] * 3)
             await work(client, log.handle)

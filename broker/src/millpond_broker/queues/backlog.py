@@ -466,6 +466,7 @@ class Backlogs:
                 continue  # a retry of a batch that is in the log already
             if limit.filter and _do_matches_fit(Batch(header, batch), limit.filter, room):
                 continue
+            self._require_recent(limit.group, led)
             topic = partition.name.topic
             raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
 
@@ -483,13 +484,18 @@ class Backlogs:
             (group, table.settings.since), KeyDepths()
         )
         if excess := depths.excess(table, parsed, log.log_end, depth):
-            cached = self._read.get((group, partition.topic_id, partition.name.partition))
-            if cached is not None and self._clock.monotonic() - cached.read_at >= READ_SECONDS:
-                self._is_missing.set()  # workers may have come, emptied the queue and gone since
-                raise BrokerNotReady(reason="the backlog of the queue's keys is being loaded")
+            self._require_recent(group, [partition])
             positions = positions_text(excess, POSITIONS_CHARACTERS_MAX)
             topic = partition.name.topic
             raise QueueFull(topic=topic, group=group, depth=depth, room=excess[0], positions=positions)
+
+    def _require_recent(self, group: str, partitions: Sequence[Partition]) -> None:
+        """Raise BrokerNotReady if a state is old. Workers may have come, emptied the queue and gone since."""
+        for partition in partitions:
+            cached = self._read.get((group, partition.topic_id, partition.name.partition))
+            if cached is not None and self._clock.monotonic() - cached.read_at >= READ_SECONDS:
+                self._is_missing.set()
+                raise BrokerNotReady(reason="the queue's backlog is being loaded")
 
     def has_depth(self, topic_id: bytes) -> bool:
         """Whether a queue of the topic limits its backlog."""

@@ -20,7 +20,7 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import PAUSED_KEYS_LEVEL
+from millpond.wire.feature_levels import ONCE_UPGRADED, PAUSED_KEYS_LEVEL
 from millpond.wire.jobs import celery_group_of
 from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
@@ -203,7 +203,7 @@ class QueueRegistry:
         is_supported = self._metadata.image.feature_level >= PAUSED_KEYS_LEVEL
         if pause:
             if not is_supported:
-                raise InvalidRequest(reason="keys can be paused once all brokers have been upgraded")
+                raise InvalidRequest(reason=f"keys can be paused {ONCE_UPGRADED}")
             check_pause(name, group, topic.queues[group], keys)
             await self._metadata.propose(ChangePausedKeys(topic.topic_id, group, pause=tuple(keys)))
         elif is_supported:
@@ -288,7 +288,7 @@ class QueueRegistry:
                 raise InvalidConfig(key=key, reason=reason)
         for key in (*put, *unset):
             if self._metadata.image.feature_level < level_of(key):
-                raise InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
+                raise InvalidConfig(key=key, reason=f"is available {ONCE_UPGRADED}")
         check_order(settings, put, unset)
         if WEBHOOK_KEYS.isdisjoint((*put, *unset)):
             return

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from enum import Enum
 
+URL_MODULES = ("pydantic.networks", "pydantic_core.")
+
 
 def is_string_like(value: object) -> bool:
     """Whether a value is serialized as a plain string. Enums are not, since they can keep their types."""
@@ -21,4 +23,4 @@ def plain_string(value: object) -> str:
 
 def is_url(kind: type) -> bool:
     """Whether this is one of Pydantic's URL classes, which are made from their text."""
-    return kind.__module__ == "pydantic.networks" and hasattr(kind, "unicode_string")
+    return kind.__module__.startswith(URL_MODULES) and hasattr(kind, "unicode_string")

@@ -233,7 +233,7 @@ class QueueAdmin:
 
     async def resume_queue(
         self, topic: str, group: str, *, keys: Iterable[bytes] | None = None, timeout: Duration | None = None
-    ) -> None:
+    ) -> int:
         """Resume delivering the messages of a paused queue, or of some paused keys.
 
         The two kinds of pause are independent: resuming the queue leaves its keys paused, and the reverse.
@@ -241,9 +241,12 @@ class QueueAdmin:
         Args:
             topic: The name of the queue's topic.
             group: The name of the queue's worker group.
-            keys: Resume only these keys. A key that is not paused is ignored, and an empty list resumes
-                nothing. With `on_dead="pause"`, a key's failed message becomes a dead letter.
+            keys: Resume only these keys. An empty list resumes nothing. If a key is not paused, but held by a
+                failed message with `on_dead="pause"`, that message is skipped and becomes a dead letter.
             timeout: Seconds to wait. `None` uses the client's timeout.
+
+        Returns:
+            The number of failed messages that were skipped.
 
         Raises:
             UnknownTopic: The topic does not exist.
@@ -254,10 +257,13 @@ class QueueAdmin:
         deadline = self._connection.deadline(timeout)
         if keys is None:
             await calls.alter_queue(self._connection, topic, group, deadline, config={"paused": "false"})
-            return
+            return 0
         keys = _key_list(keys)
+        paused = await calls.list_paused_keys(
+            self._connection, topic, group, deadline, among=keys, after=None, limit=len(keys)
+        )
         await calls.change_paused_keys(self._connection, topic, group, keys, deadline, pause=False)
-        await skip_failed(self._connection, topic, group, keys, deadline)
+        return await skip_failed(self._connection, topic, group, sorted({*keys} - {*paused}), deadline)
 
     async def paused_keys(
         self,

@@ -910,9 +910,12 @@ class Admin:
     Args:
         topic: The name of the queue's topic.
         group: The name of the queue's worker group.
-        keys: Resume only these keys. A key that is not paused is ignored, and an empty list resumes
-            nothing. With `on_dead="pause"`, a key's failed message becomes a dead letter.
+        keys: Resume only these keys. An empty list resumes nothing. If a key is not paused, but held by a
+            failed message with `on_dead="pause"`, that message is skipped and becomes a dead letter.
         timeout: Seconds to wait. `None` uses the client's timeout.
+
+    Returns:
+        The number of failed messages that were skipped.
 
     Raises:
         UnknownTopic: The topic does not exist.

@@ -479,7 +479,7 @@ class JobCalls:
         await pause_order(self._jobs.port, order)
 
     async def resume(self, *, order: str) -> PausedOrder | None:
-        """Resume an order value, and skip the failed job that has paused it, if there is one.
+        """Undo `pause` for an order value. If it was not called, skip the failed job that holds the value.
 
         To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
         end of its order.

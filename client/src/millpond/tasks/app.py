@@ -640,7 +640,7 @@ class App:
         await self.session.acall(lambda jobs: pause_order(jobs.port, order), repeats=True)
 
     def resume(self, *, order: str) -> PausedOrder | None:
-        """Resume an order value, and skip the failed job that has paused it, if there is one.
+        """Undo `pause` for an order value. If it was not called, skip the failed job that holds the value.
 
         To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
         end of its order.
@@ -657,7 +657,7 @@ class App:
         return self.session.call(lambda jobs: resume_order(jobs.port, order))
 
     async def aresume(self, *, order: str) -> PausedOrder | None:
-        """Resume an order value, and skip the failed job that has paused it, if there is one.
+        """Undo `pause` for an order value. If it was not called, skip the failed job that holds the value.
 
         To run that job first, retry it instead. A skipped job stays failed, and a later retry puts it at the
         end of its order.

@@ -84,6 +84,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
             for name in (
                 "list",
                 "describe",
+                "keys",
                 "peek",
                 "redrive",
                 "retry",

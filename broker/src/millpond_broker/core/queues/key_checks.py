@@ -43,7 +43,7 @@ def check_order(settings: QueueSettings, put: Mapping[str, str], unset: Sequence
     if has_depth and order != "key":
         raise InvalidConfig(
             key="depth_per_key" if "depth_per_key" in put else "order",
-            reason="depth_per_key needs order=key; change both settings together",
+            reason="a limit for each key needs order=key; change both settings together",
         )
     if on_dead == "pause" and order == "none":
         raise InvalidConfig(

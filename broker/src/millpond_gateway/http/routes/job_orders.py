@@ -53,7 +53,7 @@ async def pause_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
 
 
 async def resume_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
-    """Resume an order value, and skip the failed job that has paused it, if there is one."""
+    """Lift the requested pause of an order value, or else skip the failed job that holds it."""
     lifted = await (await tasks_of(gateway, call)).resume(order=call.query.order)
     return ChangedOrder(
         order=call.query.order, is_paused=False, skipped=lifted.failed_job if lifted else None

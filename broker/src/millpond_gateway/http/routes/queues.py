@@ -307,7 +307,7 @@ async def pause_queue(gateway: Gateway, call: HttpCall) -> None:
 
 
 async def resume_queue(gateway: Gateway, call: HttpCall) -> None:
-    """Hand out messages again. With a key, resume only that key, and skip a failed message that holds it."""
+    """Hand out messages again. With a key, lift its pause, or else skip a failed message that holds it."""
     admin, topic, group = await resolve_queue(gateway, call)
     await admin.resume_queue(topic, group, keys=call.query.keys)
 

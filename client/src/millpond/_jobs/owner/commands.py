@@ -24,7 +24,7 @@ from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, InvalidConfig, MillpondError
-from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
+from millpond.wire.feature_levels import ONCE_UPGRADED, ORDER_PAUSES_LEVEL
 from millpond.wire.jobs import LINE
 
 CUT: Final = Raw(b'"cut"')
@@ -494,7 +494,7 @@ def check_level(command: Command, level: int) -> None:
 
 def needs_upgrade(key: str) -> InvalidConfig:
     """Return the error for an option that the cluster's feature level does not have."""
-    return InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
+    return InvalidConfig(key=key, reason=f"is available {ONCE_UPGRADED}")
 
 
 # --- answers --------------------------------------------------------------------------------------------

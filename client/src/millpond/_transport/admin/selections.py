@@ -103,8 +103,9 @@ async def change_selected(
 
 async def skip_failed(
     connection: Connection, topic: str, group: str, keys: Sequence[bytes], deadline: Deadline
-) -> None:
-    """Let the messages of these keys die that have failed for good and have kept their place (rule Q26)."""
+) -> int:
+    """Let the failed messages that hold these keys die (rule Q26), and return their number."""
+    skipped = 0
     await connection.topic(topic, deadline)
     known = connection.view.topics
     places = [TopicPartition(it, at) for it in tiers(topic, known) for at in range(len(known[it].partitions))]
@@ -114,7 +115,8 @@ async def skip_failed(
         # With an end, a repeated request does not skip the key's next message too.
         failed = {key: it for key, page in found.items() for it in page if it.waits_for == "operator"}
         ends = {key: blocking._replace(end=last.offset + 1) for key, last in failed.items()}
-        await change_selected(connection, group, ends, "skip", deadline)
+        skipped += await change_selected(connection, group, ends, "skip", deadline)
+    return skipped
 
 
 def _request(connection: Connection, group: str, key: TopicPartition, of: Selection) -> pb.SelectWorkRequest:

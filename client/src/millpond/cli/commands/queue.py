@@ -707,8 +707,8 @@ def pause(common: CommonOptions, topic: str, group: str | None, keys: list[bytes
 def resume(common: CommonOptions, topic: str, group: str | None, keys: list[bytes] | None) -> None:
     """Resume message delivery from a paused queue, or for paused keys.
 
-    With --key, a failed message that holds the key with --on-dead pause is skipped; `retry` runs it again
-    instead. Without --key, paused keys stay paused.
+    If a --key is not paused, but held by a failed message with --on-dead pause, that message is skipped;
+    `retry` runs it again instead. Without --key, paused keys stay paused.
 
     Examples:
       millpond queue resume emails
@@ -716,7 +716,11 @@ def resume(common: CommonOptions, topic: str, group: str | None, keys: list[byte
     """
 
     async def work(client: Client, group: str) -> str:
-        await client.admin.resume_queue(topic, group, keys=keys)
+        paused = keys and await client.admin.paused_keys(topic, group, keys=keys, limit=len(keys))
+        if skipped := await client.admin.resume_queue(topic, group, keys=keys):
+            say(f"millpond: skipped {counted(skipped, 'failed message')}")
+        elif keys and not paused:
+            say("millpond: no such key was paused; see `millpond queue keys`")
         settings = {each.group: each.settings for each in await client.admin.list_queues(topic)}
         if (left := settings.get(group, QueueSettings())).paused:
             say("millpond: the whole queue is still paused; resume it without --key")

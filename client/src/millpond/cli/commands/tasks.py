@@ -510,7 +510,7 @@ def pause(common: CommonOptions, app: str | None, order: str) -> None:
 @_order
 @common
 def resume(common: CommonOptions, app: str | None, order: str) -> None:
-    """Resume an order value, and skip the failed job that has paused it, if there is one.
+    """Undo `pause` for an order value, or else skip the failed job that holds it.
 
     To run that job first, use `retry` instead.
 

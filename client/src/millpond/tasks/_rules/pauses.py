@@ -46,12 +46,13 @@ async def pause_order(port: Port, order: str) -> None:
 
 
 async def resume_order(port: Port, order: str) -> PausedOrder | None:
-    """Resume a value, and skip the failed job that has paused it. Returns the pause, if there was one."""
+    """Lift a value's requested pause, or else skip the failed job that holds it. Returns what was lifted."""
     line = await read_line(port, name := _line_name(order))
     is_requested = line is not None and line.paused_label is not None
     skips: list[Skip] = []
     seen = {""}  # the reads are no snapshot, and could lead in a circle
-    while line is not None and line.job not in seen:  # a failed child may run within its ancestor's turn
+    # A failed child may run within its ancestor's turn.
+    while not is_requested and line is not None and line.job not in seen:
         seen.add(line.job)
         status = await read_status(port, line.job)  # the line may not have heard of a failure yet
         if status is not None and status.keeps_place:

@@ -13,6 +13,7 @@ from msgspec import Raw, json
 from millpond._serde.arrays import is_numpy, with_layout
 from millpond._serde.fields import is_base_model, parts_of
 from millpond._serde.models import is_model
+from millpond._serde.strings import URL_MODULES
 from millpond._serde.typed_json import Json
 from millpond.tasks._values.annotations import (
     OPEN,
@@ -183,7 +184,7 @@ class _Reader:
 
     def _allows(self, name: str, place: _Place, *, is_key: bool = False) -> bool:
         """Whether a sender may choose a type: a standard one that fits the annotation, or a class in it."""
-        is_standard = name in BY_NAME or name == NUMPY or name.startswith("pydantic.networks:")
+        is_standard = name in BY_NAME or name == NUMPY or name.startswith(URL_MODULES)
         if self._receiver is None or (is_standard and self._allows_standard_types):
             return True
         choices = place.choices(annotation_of(self._receiver))

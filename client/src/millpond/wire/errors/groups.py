@@ -93,6 +93,10 @@ class QueueFull(MillpondError, code=ErrorCode.QUEUE_FULL, status="RESOURCE_EXHAU
         "the queue of group {group!r} on topic {topic!r} is full: its limit is {depth} unfinished messages"
     )
 
+    def __str__(self) -> str:
+        text = super().__str__()
+        return text if self.positions is None else f"{text} per key. Other keys may still have room"
+
 
 class RequestFailed(MillpondError, code=ErrorCode.REQUEST_FAILED, status="ABORTED"):
     """The request's handler raised an exception, whose message is in `reason`.

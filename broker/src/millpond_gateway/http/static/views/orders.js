@@ -13,7 +13,7 @@ function Resume({ app, order, small }) {
   const done = ({ skipped }) => (skipped ? `Order value resumed. Job ${skipped} was skipped.` : "Order value resumed.");
   const dialog = (close) => html`
     <${Dialog} title="Resume this order value?" label="Resume" close=${close} explicit submit=${() => change(app, "resume", order)} done=${done}>
-      <div class="question"><p class="reason">${order}</p><p>If a failed job has paused it, that job is skipped. To run the job first, retry it instead.</p></div>
+      <div class="question"><p class="reason">${order}</p><p>If it was paused by request, that pause ends. Otherwise, the failed job that holds it is skipped. To run the job first, retry it instead.</p></div>
     <//>`;
   return html`<${Action} label="Resume order" small=${small} allowed=${useMayPause(app)} dialog=${dialog} />`;
 }

@@ -18,7 +18,7 @@ function Skip({ queue: { topic, group }, selection, allowed }) {
 function Actions({ queue, selection, label, isPaused, canPause }) {
   const { topic, group } = queue;
   const allowed = useRights()("administer", "group", group);
-  const needsOperator = queue.blocked.some((each) => each.waits_for === "operator");
+  const needsOperator = !isPaused && queue.blocked.some((each) => each.waits_for === "operator");
   return html`
     <${Reruns} queue=${queue} selection=${selection} />
     ${needsOperator && html`<${Skip} queue=${queue} selection=${selection} allowed=${allowed} />`}
