@@ -361,11 +361,25 @@ async def pause_and_resume(client):
     return await delivered(client)
 
 
-@row("paused_keys", {"high ready"})
+@row("paused_keys", {"high delayed"})
 async def paused_keys(client):
+    """A pause also holds a message that was scheduled with a priority before the queue was ordered."""
+    await client.admin.purge(*QUEUE)
     await client.admin.alter_queue(*QUEUE, order="key")
-    await client.admin.pause_queue(*QUEUE, keys=[b"high ready"])
-    return {key.decode() for key in await client.admin.paused_keys(*QUEUE)}
+    await client.admin.pause_queue(*QUEUE, keys=[b"high delayed"])
+    assert await client.admin.paused_keys(*QUEUE) == [b"high delayed"]
+    return DELAYED - await delivered(client)
+
+
+@row("blocked_keys", DELAYED)
+async def blocked_keys(client):
+    async def fail(_message):
+        raise ValueError("try again")
+
+    await client.admin.purge(*QUEUE)
+    await client.admin.alter_queue(*QUEUE, order="key")
+    await work(client, fail, DELAY_SECONDS + 2)
+    return {it.key.decode() for it in await client.admin.blocked_keys(*QUEUE)}
 
 
 @row("alter_queue", READY)

@@ -217,13 +217,13 @@ async def lease(client, queue):
     assert not await peeked(client, ["leased"])
 
 
-@row("paused_keys on_dead depth_per_key")
+@row("paused_keys blocked_keys on_dead depth_per_key")
 async def keys_cannot_be_paused(client, queue):
     with pytest.raises(InvalidRequest):
         await client.admin.pause_queue(*queue, keys=[b"normal ready"])
     with pytest.raises(InvalidConfig):
         await client.admin.alter_queue(*queue, on_dead="pause")
-    assert await client.admin.paused_keys(*queue) == []
+    assert await client.admin.paused_keys(*queue) == await client.admin.blocked_keys(*queue) == []
 
 
 @row("order")
