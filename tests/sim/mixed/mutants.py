@@ -24,6 +24,7 @@ from millpond._core.scopes import Scope
 from millpond._core.tables.held_batches import HeldBatches
 from millpond._core.tables.table_values import TableValues
 from millpond._core.worker.lease import Lease
+from millpond._core.worker.tier import Stream
 from millpond._transport.admin import topics as topic_calls
 from millpond._transport.admin.offsets import list_offsets
 from millpond._transport.backup import calls as backup_calls
@@ -893,7 +894,7 @@ BACKLOGS: Final = (
     Mutant(
         "a worker that wakes up begins what it has prefetched (rule Q2)",
         ("ended-lease",),
-        ((Lease, "held_until", lambda _lease: inf),),
+        ((Lease, "held_until", lambda _lease: inf), (Stream, "is_unconfirmed", lambda *_: False)),
         backlog_of("order", seconds=20.0, patients=2, freezes=1, freezes_now=1, frozen_for=16.0),
     ),
     Mutant(
