@@ -213,7 +213,7 @@ class BrokerHost:
             return await self._open_subscribed(directory, files, streams, disk)
 
         config = world.config_of(self.broker_id, world.scrub_pause_ms)
-        if self._holds_level():
+        if self.holds_level():
             config = replace(config, feature_level_hold=FEATURE_LEVEL - 1)
             world.on_round.append(partial(world.check_held, owner))
         syncs = SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS)
@@ -254,7 +254,7 @@ class BrokerHost:
             self._gone(owner, told)
             self.disk.kill()
 
-    def _holds_level(self) -> bool:
+    def holds_level(self) -> bool:
         world = self.world
         is_chosen = world.seed >= EVICTS_FROM and world.seed % HOLDS_EVERY == 0
         return is_chosen and self.broker_id == self.lives == 1 and world.image.feature_level < FEATURE_LEVEL

@@ -38,6 +38,10 @@ def play(
     with running(lambda loop: World(loop, seed, brokers, voters=voters)) as world, installed(world):
         for host in world.hosts.values():
             host.start()
+        if world.run(30, world.is_whole) and world.hosts[1].holds_level():
+            world.hosts[1].kill()
+            world.run(1, lambda: False)
+            world.hosts[1].start()
         assert world.run(30, lambda: world.is_whole() and world.image.feature_level == FEATURE_LEVEL)
         process = SdkProcess(world, 100, "story")
         process.run(told)
