@@ -54,6 +54,8 @@ class Key:
     """The message that has failed for good, and keeps its place."""
     owed: set[int] = field(default_factory=set)
     """The messages that a replay has yet to run."""
+    rerun_at: float = -math.inf
+    """When older messages were last reopened. They run even if a newer one blocks the key."""
     is_changing: bool = False
     """Whether a call that lets messages run may still take effect."""
 
@@ -158,7 +160,7 @@ class Run:
         is_blocked = not queue.leased and any(it.waits_for in ("retry", "operator") for it in queue.blocked)
         key.maybe_purged, key.failed = key.sent, None
         key.owed.clear()
-        if is_blocked and not queue.ready:
+        if is_blocked and not queue.ready and self._now > key.rerun_at + HELD_SECONDS:
             key.purged = dict.fromkeys(key.acknowledged, self._now)
         try:
             await self._admin.purge(*QUEUE, keys=[name])
@@ -174,11 +176,13 @@ class Run:
     async def _redrive(self, name: bytes, key: Key) -> None:
         key.purged = {}
         await self._admin.redrive(*QUEUE, keys=[name])
+        key.rerun_at = self._now
 
     async def _replay(self, name: bytes, key: Key) -> None:
         key.purged = {}
         old = {number: at for number, at in key.done.items() if at < self._now - 2 * FROZEN_SECONDS}
         await self._admin.replay(*QUEUE, since=0, keys=[name])
+        key.rerun_at = self._now
         key.owed |= {number for number, at in old.items() if key.done[number] == at}
 
     # --- faults -----------------------------------------------------------------------------------------

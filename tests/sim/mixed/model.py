@@ -8,6 +8,7 @@ other has, by which it is found in the logs. `judge` says whether all this fits 
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import inf
@@ -334,6 +335,8 @@ class Model:
         self.now = now
         self.topics: dict[bytes, Topic] = {}
         self.acts: list[Act] = []
+        self.refusals_in_order = Counter[tuple[str, object]]()
+        """By group and write: how often the worker of an ordered queue has refused it."""
         self.writes: dict[bytes, Write] = {}
         self.subscriptions: list[Subscription] = []
         self.key_calls: list[KeyCall] = []

@@ -1,6 +1,7 @@
 """Programs that use dead letters, priorities and pauses of work queues (rules Q8 to Q10).
 
-letter-twice    a message has one dead letter for each group, however often it dies
+letter-twice    a message has one dead letter for each group, however often it dies. In an ordered
+                queue, a redriven message that is refused again gets a new one
 paused-lease    a message that is written while all brokers know of a pause is not begun during it
 
 The rest is `job-lost` (`judge`): a message that a worker refuses is done only once its letter is redriven,
@@ -109,6 +110,8 @@ class FailingWorker(QueueWorker):
             refuses = "letters" in self.context.features and message.offset % REFUSES_EVERY == 0
         if refuses and self.context.phase is Phase.BUSY:
             self._refused.add(entry)
+            if "order" in self.options and not message.is_redriven:
+                self.model.refusals_in_order[self.subscription.name, entry.write] += 1
             message.reject("not now")
         elif self.context.phase is Phase.BUSY and message.attempt == 1 and self.chance("stumbles", 0.2):
             message.nack(STUMBLE_SECONDS)
@@ -147,7 +150,7 @@ class Operator(Program):
 
 async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:
     """Read the dead letters of a topic at rest. Raises Anomaly."""
-    name, seen = topic.name + DEAD_LETTERS, Counter[object]()
+    name, seen = topic.name + DEAD_LETTERS, Counter[tuple[str, str, object]]()
     if name not in client.connection.view.topics or topic.restored_from is not None:
         return  # after an incomplete snapshot, a queue may be from before a death whose letter it has
     async with client.consumer(name, stop="end") as consumer:
@@ -155,5 +158,6 @@ async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:
             letter, write = dead_letter(record), model.writes.get(name_of(record.key or b"", record.value))
             if letter is not None and write is not None and {it.log.topic for it in write.entries} == {topic}:
                 seen[letter.group, letter.id, write] += 1
-    if twice := [letter for letter, count in seen.items() if count > 1]:
+    refusals = model.refusals_in_order
+    if twice := [it for it, count in seen.items() if count > max(1, refusals[it[0], it[2]])]:
         raise Anomaly("letter-twice", f"{twice[0]}")

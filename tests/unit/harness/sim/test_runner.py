@@ -38,4 +38,5 @@ def test_a_seed_that_fails_prints_the_command_that_runs_it_again(monkeypatch, ca
     (line,) = (line for line in capsys.readouterr().out.splitlines() if COMMAND in line)
 
     assert main(shlex.split(line.partition(COMMAND)[2])) == 1
-    assert runs == [(7, {"hides_private": False, "is_calm": False, "has_new_calls": True})] * 2
+    options = {"hides_private": False, "is_calm": False, "has_new_calls": True, "has_sends": False}
+    assert runs == [(7, options)] * 2
