@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sysconfig
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from types import FunctionType
 
 import pytest
 
@@ -346,6 +348,35 @@ def test_a_branch_that_never_ends_does_not_keep_a_job_from_sleeping(app, monkeyp
 
     beating.enqueue().result()
     assert "cuts off a branch" in caplog.text
+
+
+@pytest.mark.parametrize("directory", ["/srv/shop", sysconfig.get_path("purelib")])
+@pytest.mark.parametrize(
+    ("module", "is_awaited", "counts"),
+    [(__name__, False, True), ("mail", True, True), ("mail", False, False)],
+)
+def test_a_busy_branch_counts_as_the_programs_wherever_that_is_installed(
+    app, millpond_tasks, monkeypatch, caplog, *, directory, module, is_awaited, counts
+):
+    monkeypatch.setattr(suspension, "BRANCH_SECONDS", 0.02)
+    monkeypatch.setattr(suspension, "LIBRARY_SECONDS", 0.0)
+
+    async def read(event):
+        await event.wait()
+
+    installed = FunctionType(read.__code__.replace(co_filename=f"{directory}/mail.py"), {"__name__": module})
+
+    @app.task
+    async def asking() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(installed(asyncio.Event()))
+            answer = group.create_task(current().await_signal("answer"))
+            if not is_awaited:
+                await answer
+
+    asking.enqueue()
+    millpond_tasks.drain()
+    assert any(record.levelname == "WARNING" for record in caplog.records) == counts
 
 
 def test_branches_that_only_wait_for_each_other_are_not_waited_for(app, monkeypatch, caplog):

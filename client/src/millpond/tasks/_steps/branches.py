@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
-import sysconfig
 import time
 from collections.abc import Iterable, Iterator
 from contextvars import Context, ContextVar
@@ -22,8 +21,6 @@ from millpond.tasks._steps.lineage import marks_of
 
 T = TypeVar("T")
 
-LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
-"""The directories of the standard library and of installed packages."""
 REST: Final = 9
 """A search through all tasks is followed by a pause this many times as long. So searches take at most a tenth
 of the loop's time.
@@ -58,8 +55,8 @@ class Busy(NamedTuple):
     own tasks.
     """
     of_program: str | None = None
-    """A busy task beside locks that runs the program's own code, or for which another task of the
-    job waits.
+    """A busy task beside locks that runs code of the program's package, or for which another task of the job
+    waits.
     """
 
 
@@ -90,9 +87,7 @@ _searches: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, _Search]()
 
 
 def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
-    """Find the busy tasks of a job, at the next search. `package` is the program's own, even if it is
-    installed.
-    """
+    """Find the busy tasks of a job, at the next search. `package` is the program's own."""
     loop = asyncio.get_running_loop()
     search = _searches.setdefault(loop, _Search())
     if not search.asked:
@@ -120,7 +115,7 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
             if waits_for_own_job or blocks[task] in waiting_blocks:
                 continue
 
-        own_frames = [frame for frame in frames if _is_of_program(frame, package)]
+        own_frames = [frame for frame in frames if _package_of(frame) == package]
         if own_frames:
             name = f"{own_frames[0].f_code.co_qualname} (line {own_frames[0].f_lineno})"
         else:
@@ -133,12 +128,8 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
     return busy
 
 
-def _is_of_program(frame: FrameType, package: str) -> bool:
-    """Whether a frame runs the program's own code, and not that of a library."""
-    module = str(frame.f_globals.get("__name__")).partition(".")[0]
-    if module == package:
-        return True
-    return not (module == "millpond" or frame.f_code.co_filename.startswith(LIBRARIES))
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def marks_at_locks(job: object) -> list[tuple[int, ...]]:
@@ -241,7 +232,7 @@ def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
 
 def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
     """Yield the futures for which a task waits. For a `gather`, `wait` or `wait_for`, those are the futures
-    that it was given.
+    that it was given, and at the end of a `TaskGroup`, they are its tasks.
     """
     to_visit = [getattr(task, "_fut_waiter", None)]
     frames = frames_of(task)
@@ -249,6 +240,8 @@ def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
         variables = frames[-1].f_locals
         by_function = {"_wait": list(variables.get("fs", ())), "wait_for": [variables.get("fut")]}
         to_visit = by_function.get(frames[-1].f_code.co_name, to_visit)
+    elif frames and frames[-1].f_globals.get("__name__") == "asyncio.taskgroups":
+        to_visit += getattr(frames[-1].f_locals.get("self"), "_tasks", ())
     while to_visit:
         future = to_visit.pop()
         if children := getattr(future, "_children", None):  # the future of a `gather`

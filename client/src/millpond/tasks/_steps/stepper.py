@@ -107,7 +107,7 @@ class BodyEnvironment(NamedTuple):
     limit_s: float
     """The task's time limit."""
     package: str
-    """The top-level package of the task's module. Its code is the program's own, even if it is installed."""
+    """The top-level package of the task's module. Its code counts as the program's own."""
     body_thread: int
     body_task: object
     """The asyncio task of the body, if that is a coroutine."""
