@@ -419,6 +419,32 @@ def test_a_string_that_a_method_only_assigns_is_no_renewal(app):
     assert caught.value.type == "InvalidRecord"
 
 
+class Portal:
+    def __init__(self):
+        self.session = None
+
+    def log_in(self):
+        self.session = Order(status=f"s3cr3t {id(self)}")
+
+    def fetch(self):
+        return self.session.id
+
+
+def test_a_login_runs_outside_steps_since_a_replay_has_no_session_of_a_step(app, stored):
+    @app.task
+    def body(is_step: bool) -> int:
+        portal = Portal()
+        current().step("log in", portal.log_in) if is_step else portal.log_in()
+        current().sleep("nap", 60)
+        return current().step("fetch", portal.fetch)
+
+    assert body.enqueue(False).result() == 1
+    with pytest.raises(JobFailed) as caught:
+        body.enqueue(True).result()
+    assert caught.value.type == "InvalidRecord"
+    assert b"s3cr3t" not in stored
+
+
 class Bank:
     def __init__(self, attribute="token"):
         self.attribute, self.valid_until = attribute, 0

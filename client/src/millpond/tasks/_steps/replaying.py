@@ -27,7 +27,10 @@ from millpond.tasks._values.storing import stored_value
 if TYPE_CHECKING:
     from millpond.tasks._steps.stepper import Stepper
 
-_ADVICE: Final = "Let the step return the value. If a client renews its token, make the step its own method"
+_ADVICE: Final = (
+    "Let the step return the value. If it is a client's token, log in outside steps, or let the client's own "
+    "method be the step and log in when it has no token"
+)
 
 
 class Replay:
