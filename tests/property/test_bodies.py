@@ -122,6 +122,18 @@ def test_a_rare_wild_body_sees_the_same_in_every_pass(seed):
     assert not report_of(seed, is_calm=False).broken
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(8300149, id="an added child in a cancelled job"),
+        pytest.param(9100033, id="an added sleep in a cancelled job"),
+        pytest.param(8300179, id="a send of another branch behind an added step"),
+    ],
+)
+def test_a_rare_wild_body_with_sends_does_not_stop(seed):
+    assert not report_of(seed, is_calm=False, has_sends=True).broken
+
+
 def test_a_new_call_at_a_semaphore_goes_on_once_the_stored_call_is_reached():
     assert not report_of(7400171).broken
 

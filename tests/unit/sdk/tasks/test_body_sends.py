@@ -254,6 +254,34 @@ def test_branches_may_send_in_another_order_and_beyond_an_earlier_pass(app, mill
     assert sorted(mailed) == [0, 1, 2]
 
 
+@pytest.mark.parametrize(("varies", "waits_for", "sent"), [(False, "signal", [0, 1]), (True, "release", [0])])
+def test_an_added_step_that_delays_a_send_does_not_stop_that_of_another_branch(
+    app, millpond_tasks, mail, mailed, *, varies, waits_for, sent
+):
+    deployed = asyncio.Event()
+
+    async def notify(number):
+        if deployed.is_set() and not number:
+            current().patched(new="check")
+            await current().astep("check", int)
+        mail.enqueue(number + 10 * (varies and deployed.is_set()))
+
+    @app.task(retries=[1])
+    async def order() -> None:
+        await current().astep("charge", int)
+        await asyncio.gather(*map(notify, range(2 if deployed.is_set() and not varies else 1)))
+        if not deployed.is_set():
+            deployed.set()
+            raise OSError
+        await current().await_signal("go")
+
+    job = order.enqueue()
+    for _ in range(2):
+        millpond_tasks.drain()
+        millpond_tasks.advance(1)
+    assert (job.info().waits_for, sorted(mailed)) == (waits_for, sent)
+
+
 @pytest.mark.parametrize(("job_id", "state"), [(None, "failed"), ("alert", "done")])
 def test_a_send_after_an_error_makes_it_permanent_unless_it_has_an_id(
     app, millpond_tasks, mail, mailed, *, job_id, state

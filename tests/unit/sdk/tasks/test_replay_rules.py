@@ -104,6 +104,54 @@ def test_a_cancelled_job_passes_an_added_step_to_undo_the_stored_ones(deployed, 
     assert (info.state, ran) == ("cancelled", ["a", "new", "undo"])
 
 
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("kind", ["sleep", "signal", "message", "child"])
+def test_a_cancelled_job_passes_an_added_wait_to_undo_the_stored_steps(
+    app, millpond_tasks, ran, kind, has_begun
+):
+    is_deployed = False
+
+    @app.task
+    def check() -> None:
+        current().sleep("work", 600)
+
+    @app.task
+    def order() -> None:
+        job = current()
+        if is_deployed:
+            job.patched(new="new")
+            {
+                "sleep": lambda: job.sleep("new", 600),
+                "signal": lambda: job.wait("new"),
+                "message": lambda: job.receive_message("new", channel="new"),
+                "child": lambda: job.call("new", check.later()),
+            }[kind]()
+        try:
+            job.step("charge", ran.append, "charge")
+            job.sleep("nap", 60)
+            job.wait("go")
+        except JobCancelled:
+            with job.undoing():
+                job.step("refund", ran.append, "refund")
+
+    job = order.enqueue()
+    millpond_tasks.drain()
+    is_deployed = True
+    millpond_tasks.advance(60 * has_begun)
+    millpond_tasks.drain()
+    job.cancel()
+    millpond_tasks.drain()
+    if kind in ("signal", "message"):
+        (job.signal if kind == "signal" else job.send_message)("new", None)
+    if kind == "child" and has_begun:  # the child is cancelled with its parent
+        assert (job.info().state, job.info().errors[-1].type) == ("failed", "JobFailed")
+        job.retry()
+        millpond_tasks.drain()
+    millpond_tasks.advance(600)
+    millpond_tasks.drain()
+    assert (job.info().state, ran) == ("cancelled", ["charge", "refund"])
+
+
 @pytest.mark.parametrize("how", ["tasks", "nested tasks", "threads"])
 def test_a_retried_branch_goes_on_although_it_keeps_stored_ones_waiting(app, ran, how):
     faults = [OSError()]

@@ -204,7 +204,8 @@ class StepCall:
         self.branch = branch
         self.callee = NO_FUNCTION
         """Its `Entry.callee`, if the body's own branch makes it."""
-        self._marks = () if branch.is_body else marks_of()
+        self.marks = () if branch.is_body else marks_of()
+        """The `lineage` of its branch."""
         self.follows_refusal = stepper.has_refused and stepper.undoing.is_known_to(branch)
         """Whether the branch may have got JobCancelled before this call."""
         self.code: object = None
@@ -261,6 +262,8 @@ class StepCall:
         if branch.task is not None and not branch.is_body:
             stepper.undoing.callers.add(branch.task)
         self.callee = self.callee if branch.is_body else 0
+        if self.marks and stepper.path.is_added(self.name):
+            stepper.path.delayed_branches.add(self.marks[-1])
         self._rules.runs_function |= self.kind == "step"
         with self:
             # Read before any `await`: only of these failures can the body have known when it made the call.
@@ -269,7 +272,7 @@ class StepCall:
                 await branch.ask(self._rules.load)
             stepper.environment.sends.begin_steps(self._rules)
             self._after = stepper.order.delivered
-            known = stepper.begin(self.name, self.kind, self._after, self.callee, self._marks)
+            known = stepper.begin(self.name, self.kind, self._after, self.callee, self.marks)
             if check is not None:
                 check()
             try:
@@ -462,7 +465,7 @@ class StepCall:
         """Whether the stored calls ahead are those of branches at a lock, which this branch may hold."""
         ahead = self.stepper.path.ahead(position)
         at_locks = self.branch.marks_at_locks()
-        own, others = set(self._marks) - at_locks, at_locks.difference(self._marks)
+        own, others = set(self.marks) - at_locks, at_locks.difference(self.marks)
         if any(own.intersection(entry.marks) for entry in ahead):
             return False
         # After a retry of a step in one of its own asyncio tasks, a branch is further than its position.
@@ -489,7 +492,7 @@ class StepCall:
             overlaps=overlaps,
             offset_ms=self._offset_ms,
             callee=self.callee,
-            marks=self._marks,
+            marks=self.marks,
         )
 
     def _add(self, entry: Entry) -> None:
@@ -549,11 +552,11 @@ class StepCall:
 
     @property
     def must_raise_job_cancelled(self) -> bool:
-        """An added function runs if it is behind the job, since stored steps may have to be undone."""
+        """An added call is made if it is behind the job, since stored steps may have to be undone."""
         stepper = self.stepper
         if not stepper.is_job_cancelled or stepper.undoing.is_in_block:
             return False
-        is_added = self.kind == "step" and stepper.path.is_added(self.name)
+        is_added = stepper.path.is_added(self.name)
         return not (is_added and not self.follows_refusal and stepper.skipped(self._latest_turn))
 
     async def _raise_job_cancelled(self) -> Outcome:

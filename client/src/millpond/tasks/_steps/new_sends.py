@@ -23,6 +23,7 @@ async def prepare_send(call: StepCall, note: Note) -> None:
     caught = stepper.failures.held_names()
     stepper.check()  # a `finally` block sends only in the pass in which its `try` block really ends
     if sends.is_new(note):
+        note.marks = call.marks
         position = stepper.path.position(call.branch.item)
         if call.branch.is_body and (ahead := stepper.skipped_by_body(position, NO_FUNCTION)):
             _stop(call, note, f"an earlier pass has gone on to the step {ahead.name!r} without it")
@@ -38,8 +39,9 @@ async def prepare_send(call: StepCall, note: Note) -> None:
 async def _let_others_send(call: StepCall, note: Note) -> None:
     """Wait until other branches have repeated their sends to the same target from the same place."""
     stepper = call.stepper
+    sends = stepper.environment.sends
     quiet_s = 0.0
-    while stepper.environment.sends.may_replace_stored(note):
+    while sends.may_replace_stored(note, stepper.path.delayed_branches):
         if quiet_s > stepper.bounded_keep_open_s(BRANCH_SECONDS):
             break
         others = await call.branch.pause_for_others(_NO_STEP, quiet_s)
@@ -47,7 +49,7 @@ async def _let_others_send(call: StepCall, note: Note) -> None:
         quiet_s += CATCH_UP_POLL_SECONDS
         if others == "idle":
             break
-    if stepper.environment.sends.may_replace_stored(note):
+    if sends.may_replace_stored(note, stepper.path.delayed_branches):
         _stop(call, note, "an earlier pass has sent one with other arguments in its place")
 
 

@@ -50,6 +50,8 @@ class Path:
         """The turn of the outcome that any branch has got last."""
         self.held_calls = 0
         """How many new calls wait for stored ones."""
+        self.delayed_branches: set[int] = set()
+        """The marks of the branches that have made an added call, and so may repeat their sends late."""
         self._taken: set[str] = set()
         """The removed calls whose expiries need no further repeat."""
         self._has_new_removal = False

@@ -63,6 +63,8 @@ class Note(Struct, omit_defaults=True):
     """Whether it was stored before the send, which then goes through an owner that recognizes a repeat."""
     answer: tuple[str, bool | None] | None = None
     """As in `_NamedNote`. None: the send may not have taken effect."""
+    marks: tuple[int, ...] = ()
+    """The `lineage` of its branch."""
 
 
 _decode_notes: Final = json.Decoder(list[Note]).decode
@@ -130,8 +132,8 @@ class Sends:
         self._stored_ids: set[str] = set()
         self._unclaimed: dict[str, deque[Note]] = {}
         """By their digests: the notes of earlier passes that no send of this pass has matched."""
-        self._unclaimed_at = defaultdict[tuple[str, int], set[str]](set)
-        """The IDs of those, by their targets and positions."""
+        self._unclaimed_at = defaultdict[tuple[str, int], dict[str, Note]](dict)
+        """The same, by their targets and positions, and then by their IDs."""
         self._at_pause: list[Callable[[], None]] = []
         self._indexes: dict[str, int] = {}
         """For each name of entries: the index of the next one."""
@@ -153,7 +155,7 @@ class Sends:
             for note in sorted(latest, key=lambda note: note.answer is None):  # a body may have tried twice
                 self._stored_ids.add(note.id)
                 self._unclaimed.setdefault(note.digest, deque()).append(note)
-                self._unclaimed_at[note.target, note.position].add(note.id)
+                self._unclaimed_at[note.target, note.position][note.id] = note
             for note, content in self._early:
                 note.digest = content.digests()[0]
             # No send matches a note without a digest.
@@ -177,7 +179,7 @@ class Sends:
             for digest in digests:
                 if equal := self._unclaimed.get(digest):
                     earlier = equal.popleft()
-                    self._unclaimed_at[earlier.target, earlier.position].discard(earlier.id)
+                    self._unclaimed_at[earlier.target, earlier.position].pop(earlier.id, None)
                     return earlier
         note.digest = digests[0]
         return note
@@ -192,9 +194,14 @@ class Sends:
     def is_new(self, note: Note) -> bool:
         return note.id not in self._stored_ids
 
-    def may_replace_stored(self, note: Note) -> bool:
-        """Whether an earlier pass has sent something else to the same target at the same place."""
-        return bool(self._unclaimed_at[note.target, note.position])
+    def may_replace_stored(self, note: Note, delayed_branches: set[int]) -> bool:
+        """Whether an earlier pass has sent something else to the same target at the same place. The sends of
+        other branches do not count if an added call has delayed those.
+        """
+        others = delayed_branches.difference(note.marks)
+        with self._lock:
+            unmatched = self._unclaimed_at[note.target, note.position].values()
+            return any(others.isdisjoint(it.marks) for it in unmatched)
 
     def store(self, note: Note) -> None:
         """Let the next write store a note, if the job has steps."""
