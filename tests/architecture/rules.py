@@ -119,6 +119,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.keys": Unit("keys", 10),
         "millpond_broker.queues": Unit("queues", 10),
         "millpond_broker.serving": Unit("serving", 11),
+        "millpond_broker.erasures": Unit("erasures", 11),
         "millpond_broker.jobs": Unit("jobs", 11),
         "millpond_broker.standby": Unit("standby", 11),
         "millpond_broker.options": _BROKER,

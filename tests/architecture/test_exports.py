@@ -51,6 +51,7 @@ ERRORS = [
     "LeaseLost",
     "MillpondError",
     "MirrorFenced",
+    "ErasureIncomplete",
     "NotADataDirectory",
     "NotController",
     "NotEnoughBrokers",

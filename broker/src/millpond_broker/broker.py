@@ -63,6 +63,8 @@ from millpond_broker.core.metadata.commands import Command, RegisterBroker
 from millpond_broker.core.metadata.incarnations import new_incarnation, start_number
 from millpond_broker.core.metadata.key_writers import split_topics
 from millpond_broker.core.metadata.topic_changes import tally
+from millpond_broker.erasures.eraser import Eraser
+from millpond_broker.erasures.preparing import Preparing
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.groups.member_stream import MemberStream
@@ -813,6 +815,14 @@ class Broker:
     def transactions(self) -> Transactions:
         """Return the service for transactions. Raises BrokerNotReady."""
         return self._require_running(self._features).transactions
+
+    def before_erasures(self) -> Preparing:
+        """Return the service that prepares erasures. Raises BrokerNotReady."""
+        return self._require_running(self._features).before_erasures
+
+    def eraser(self) -> Eraser:
+        """Return what carries out erasures on this broker. Raises BrokerNotReady."""
+        return self._require_running(self._features).eraser
 
     def roles(self) -> Roles:
         """Return the service that sets the cluster's role. Raises BrokerNotReady."""

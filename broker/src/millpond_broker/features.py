@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 from millpond_broker.coordinators.internal_producer import InternalProducer
+from millpond_broker.erasures.eraser import Eraser
+from millpond_broker.erasures.preparing import Preparing
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.jobs.service import JobOwners
 from millpond_broker.keys.service import Keys
@@ -118,6 +120,10 @@ class Features:
             broker_id=broker_id,
             new_id=new_id,
         )
+        self.before_erasures = Preparing(metadata, partitions, self.queues, clock)
+        self.eraser = Eraser(
+            metadata, partitions, lambda: [*self.queues.hosts(), *self.schedules.hosts()], broker_id
+        )
         self.roles = Roles(metadata, partitions)
         self.staging = Staging(metadata, partitions, others, broker_id=broker_id)
         self._standby_gauges = StandbyGauges(metadata, self.staging, clock)
@@ -143,6 +149,7 @@ class Features:
                 tasks.create_task(self.queues.run(), name="queues")
                 tasks.create_task(self.job_owners.run(), name="jobs")
                 tasks.create_task(chore(self._clock, self.keys.run), name="keys")
+                tasks.create_task(chore(self._clock, self.eraser.run), name="erasures")
                 tasks.create_task(self._standby_gauges.run(), name="heads of a standby")
         finally:
             await self.record_checks.close()

@@ -83,7 +83,8 @@ class EventRecorder:
         for each in events:
             if each.decided_here:
                 # A broker without peers has no failovers, only restarts.
-                _log_event(each, logging.DEBUG if self._metadata.streams is None else logging.INFO)
+                is_routine = self._metadata.streams is None and each.erased is None
+                _log_event(each, logging.DEBUG if is_routine else logging.INFO)
 
     def _is_first_live(self, change: Change) -> bool:
         """Whether this process caused a change: its own registration, or its claim to be the controller."""
@@ -129,7 +130,9 @@ def _log_event(each: Event, level: int) -> None:
         if partitions:
             topics = Counter(change.topic for change in partitions)
             summary = {"partitions": len(partitions), "topics": dict(islice(topics.items(), TOPICS_MAX))}
-        message = describe(kind, reason, broker, partitions, len(partitions), addresses=each.addresses)
+        message = describe(
+            kind, reason, broker, partitions, len(partitions), addresses=each.addresses, erased=each.erased
+        )
         event(_log, level, kind, message=message, **fields, **summary)
     level = logging.DEBUG if is_summarized else level
     for change in partitions if _log.isEnabledFor(level) else ():

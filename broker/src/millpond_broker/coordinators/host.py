@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from copy import copy
 from typing import Final, Protocol
@@ -136,6 +136,8 @@ class MachineHost:
         """The size of the events since the last snapshot, and the size of that snapshot."""
         self._begins_anew = False
         """Whether the stored state is lost and the machine began empty, until a snapshot has stored that."""
+        self._wanted_start = 0
+        """An erasure waits until the log is trimmed up to this offset."""
 
     @property
     def is_leading(self) -> bool:
@@ -362,6 +364,14 @@ class MachineHost:
 
     # --- snapshots (rule H7) --------------------------------------------------------------------------
 
+    def trim_obsolete(self, _topic_ids: Collection[bytes]) -> int:
+        """Have all events so far trimmed soon, for an erasure from these topics (rule E5). Return the log
+        start that is then reached. Raises as `Partition.leading`.
+        """
+        self._wanted_start = self.partition.bounds().log_end
+        self._may_need_snapshot.set()
+        return self._wanted_start
+
     async def _write_snapshots_when_due(self) -> None:
         written_at = self._clock.monotonic()
         while True:
@@ -369,7 +379,7 @@ class MachineHost:
             age_s = self._clock.monotonic() - written_at
             has_grown = is_snapshot_due(self._event_bytes, self._snapshot_bytes, age_s, self._snapshots)
             try:
-                if self._begins_anew or has_grown or self._has_outlived_segment():
+                if self._begins_anew or has_grown or self._must_drop_obsolete():
                     await self._write_snapshot()
                     self._begins_anew = False
                     written_at = self._clock.monotonic()
@@ -384,13 +394,16 @@ class MachineHost:
             if not becomes_due_with_age:
                 await event_or_tick(self._may_need_snapshot, SEGMENT_SECONDS)
 
-    def _has_outlived_segment(self) -> bool:
-        """Whether the log's first segment is so old that a snapshot is due, however small the log is.
+    def _must_drop_obsolete(self) -> bool:
+        """Whether a snapshot is due however small the log is: for an erasure, or since its first segment is
+        old.
 
         The trim after that snapshot takes obsolete records off the disk (rule H7).
         """
         log = self.partition.log
-        return log is not None and log.has_outlived_segment(self._clock.now_ms())
+        if log is None:
+            return False
+        return log.log_start < self._wanted_start or log.has_outlived_segment(self._clock.now_ms())
 
     async def _write_snapshot(self) -> None:
         """Write a snapshot slice by slice while the machine serves, and trim the log once it is committed."""

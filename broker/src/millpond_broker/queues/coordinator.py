@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -137,6 +137,10 @@ class Queues:
     async def run(self) -> None:
         """Coordinate until cancelled."""
         await self._coordinators.run()
+
+    def hosts(self) -> Iterator[MachineHost]:
+        """Yield the hosts of the coordinators that serve on this broker."""
+        return (coordinator.host for coordinator in self._coordinators.serving())
 
     async def ask(self, request: messages.Request) -> messages.Answer:
         """Return the reply of the group's coordinator, on whichever broker that is.

@@ -10,7 +10,7 @@ stored (rule Q4). The caller sets the deadline.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond.wire.ranges import OffsetSet, Range
+from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import SetQueue
@@ -40,6 +41,7 @@ from millpond_broker.core.queues.administration import (
     retry_now,
     without_redriven,
 )
+from millpond_broker.core.queues.deferred.page import OTHER_REASONS
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
 from millpond_broker.core.queues.machine import ReadProgress
@@ -282,6 +284,19 @@ class WorkQueues:
         return await self._selections.change(
             queue.group, partition, selection, self._lister(queue), action=action, limit=limit
         )
+
+    async def forget_reasons(self, queue: Queue, kept: Collection[str]) -> None:
+        """Store a queue's state without the reasons of erased messages. See `PendingChanges.forget_reasons`."""
+        stored = (await self._dispatchers.view(*queue)).changes
+        if stored.has_changes or stored.cancelled or stored.progress.dead.keys() - {*kept, OTHER_REASONS}:
+            async with ReceiptCall(self._dispatchers.of(*queue)) as call:
+                table = await call.wait_for_table()
+                table.changes.forget_reasons(kept)
+                await call.wait_until_stored(table)
+
+    def hosts(self) -> Iterator[MachineHost]:
+        """Yield the hosts of the coordinators that serve on this broker."""
+        return self._coordinators.hosts()
 
     def _lister(self, queue: Queue, limit: int = 0) -> ListPage:
         return lambda state, start, reason, at_ms: self.list_records(

@@ -1,4 +1,5 @@
 """Compacts the logs of compacted topics, one after the other, while they are in use (rules 34 and 43).
+It also rewrites logs for erasures (rule E3).
 
 Every replica cleans its own log. In a *pass*, a `Cleaning` writes new segments in another thread or process.
 The event loop only decides which logs are worth a pass, and puts the new segments in place. A pass whose log
@@ -18,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
@@ -52,6 +54,8 @@ or this many times the round's length if that is longer."""
 PASS_BACKOFF: Final = Backoff.between(SOON_SECONDS, 60.0)
 """The pause after a pass that failed, for instance because the disk is full. It is a quarter of the
 log's maximum compaction lag, within these bounds."""
+IN_THREAD_BYTES_MAX: Final = 256 << 10
+"""An erasure reads this much sooner than a process starts."""
 
 
 class Cleaning(Protocol):
@@ -88,6 +92,8 @@ class PassResult(NamedTuple):
     """The size of the log before the pass."""
     removed_bytes: int
     records_removed: int
+    cleaned_to: int = 0
+    """As in `CleaningReport`."""
 
 
 class _RunningPass(NamedTuple):
@@ -209,19 +215,59 @@ class Cleaner:
                 if is_forced or is_dry:
                     return PassResult(log.size_bytes, 0, 0)
                 return None
-            try:
-                async with asyncio.TaskGroup() as tasks:
-                    # A task of its own, so that `forget` can cancel the pass without cancelling its caller.
-                    running = tasks.create_task(self._run_pass(partition, log, job), name="clean a log")
-                    self._pass = _RunningPass(partition, running)
-            finally:
-                self._pass = None
-            if running.cancelled():
-                raise BrokerNotReady(reason="the log has changed")
-            result = running.result()
-            if isinstance(result, MillpondError):
-                raise result
-            return result
+            return await self._make_pass(partition, log, job, lambda _: None)
+
+    async def erase(
+        self,
+        partition: Partition,
+        erasing: Erasing,
+        on_segment: Callable[[CleanedSegment], None],
+        *,
+        is_dry: bool = False,
+    ) -> None:
+        """Remove records from the files of a log, or with `is_dry` only count them. `on_segment` gets each
+        new segment. Raises StorageFailed, StorageFull, CorruptBatch, and BrokerNotReady if the log has
+        changed.
+        """
+        async with self._turn:
+            log = partition.log
+            found_in = None
+            for _ in range(2):  # the second pass is for the segment that was open during the first
+                self._passes += 1
+                if log is None or partition.log is not log:
+                    raise BrokerNotReady(reason="the log has changed")
+                try:
+                    job = log.plan_erasure(
+                        erasing, f"{self._name}-{self._passes}", found_in=found_in, is_dry=is_dry
+                    )
+                finally:
+                    self._report_log_failure(partition, log)
+                if job is None:
+                    raise BrokerNotReady(reason="segments are being replaced")
+                found_in = (await self._make_pass(partition, log, job, on_segment)).cleaned_to
+                if found_in >= erasing.end:
+                    return
+            assert log is not None, "it had a pass"
+            raise StorageFull(path=str(log.directory))  # nothing else keeps a segment from being sealed
+
+    async def _make_pass(
+        self, partition: Partition, log: Log, job: CleaningJob, on_segment: Callable[[CleanedSegment], None]
+    ) -> PassResult:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                # A task of its own, so that `forget` can cancel the pass without cancelling its caller.
+                running = tasks.create_task(
+                    self._run_pass(partition, log, job, on_segment), name="clean a log"
+                )
+                self._pass = _RunningPass(partition, running)
+        finally:
+            self._pass = None
+        if running.cancelled():
+            raise BrokerNotReady(reason="the log has changed")
+        result = running.result()
+        if isinstance(result, MillpondError):
+            raise result
+        return result
 
     def _plan(self, partition: Partition, log: Log, *, is_forced: bool, is_dry: bool) -> CleaningJob | None:
         self._passes += 1
@@ -245,7 +291,9 @@ class Cleaner:
             return replace(job, rules=replace(job.rules, delete_retention_ms=None))
         return job
 
-    async def _run_pass(self, partition: Partition, log: Log, job: CleaningJob) -> PassResult | MillpondError:
+    async def _run_pass(
+        self, partition: Partition, log: Log, job: CleaningJob, on_segment: Callable[[CleanedSegment], None]
+    ) -> PassResult | MillpondError:
         """Carry out a pass. Errors are returned, since an exception would end the group of this task."""
         size_bytes = log.size_bytes
         removed_bytes = 0
@@ -255,17 +303,21 @@ class Cleaner:
             if not job.is_dry:
                 self._install_cleaned_segment(partition, log, job, cleaned)
             removed_bytes += cleaned.size_bytes_before - cleaned.size_bytes
+            on_segment(cleaned)
 
         try:
             if not job.is_dry:
                 await self._wait_until_replaceable(partition, log, job)
-            report = await self._cleaning.run(job, take)
+            is_small = job.erasing and sum(info.size_bytes for info in job.segments) <= IN_THREAD_BYTES_MAX
+            cleaning = BlockingCleaning(self._files, self._disk) if is_small else self._cleaning
+            report = await cleaning.run(job, take)
             if not job.is_dry:
                 if partition.log is not log or log.generation != job.generation:
                     raise _PassOutdated
-                log.note_cleaned(report)
+                if job.erasing is None:
+                    log.note_cleaned(report)
                 await self._disk.run(log.postponed.catch_up)
-            return PassResult(size_bytes, removed_bytes, report.records_removed)
+            return PassResult(size_bytes, removed_bytes, report.records_removed, report.cleaned_to)
         except (_PassOutdated, FileNotFoundError):  # trimmed or truncated, or the leader has changed
             if partition.log is log:
                 offset = self._first_missing_segment(log)

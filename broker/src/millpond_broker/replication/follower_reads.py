@@ -28,7 +28,7 @@ def read_as_follower(partition: Partition, log: Log, offsets: range, bytes_max: 
     NotLeader if the leader has to be asked.
     """
     try:
-        return log.read(offsets.start, bytes_max, offsets.stop)
+        return partition.without_erased(log.read(offsets.start, bytes_max, offsets.stop))
     except (StorageFailed, CorruptBatch):
         if log.corruption is not None and partition.following is not None:
             partition.following.log_corrupt()

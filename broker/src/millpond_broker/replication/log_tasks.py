@@ -35,6 +35,7 @@ from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.missing import go_on, inventory_entry_of
 from millpond_broker.storage.opening import Opened, Opener
 from millpond_broker.storage.segment_repair import SegmentRepair
+from millpond_broker.storage.set_aside import copies_in
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -212,6 +213,16 @@ class LogWork:
             self._inventory = Inventory(self._files, self._directory.path)
             self.last_copies.read_directory()
             return sorted({*self._files.list(self._directory.partitions), *self._inventory})
+
+        return await self._disk.run(read)
+
+    async def existing_paths(self) -> list[Path]:
+        """Return the directories of all logs on the disk, and the files that were set aside. Raises OSError."""
+        files, directory = self._files, self._directory
+
+        def read() -> list[Path]:
+            logs = map(directory.partitions.joinpath, files.list(directory.partitions))
+            return sorted([*logs, *copies_in(files, directory.path)])
 
         return await self._disk.run(read)
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed
 from millpond_broker.core.replication.follower_progress import Followers
 from millpond_broker.core.replication.messages import OutOfRange, Push
 from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.replication.preloader import Preloader
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.replica import beginning_at
+from millpond_broker.storage.replica import beginning_at, without_erased
 
 
 class PushReader:
@@ -29,14 +30,16 @@ class PushReader:
         *,
         schedule_push: Callable[[list[int]], None],
         handle_read_error: Callable[[StorageFailed | CorruptBatch], MillpondError],
+        erasing: Callable[[], Erasing | None],
     ) -> None:
         """`schedule_push` gives these followers another turn. `handle_read_error` deals with a log that
-        cannot be read, and returns the error to raise.
+        cannot be read, and returns the error to raise. `erasing` returns what no follower may get (rule E2).
         """
         self._latest = latest
         self._preloader = preloader
         self._schedule_push = schedule_push
         self._handle_read_error = handle_read_error
+        self._erasing = erasing
         # The ids of the followers whose next batches a thread is reading from the disk.
         self._cold_followers: dict[int, None] = {}
 
@@ -64,6 +67,7 @@ class PushReader:
                 data = b"".join(latest)
             elif self._preloader.is_cached(from_offset, bytes_max, self._on_preloaded):
                 data, next_offset = self._read_framed(log, from_offset, bytes_max)
+                data = without_erased(data, self._erasing(), log.log_start)
                 if from_offset < log.compacted_to:
                     push = push._replace(compacted_to=log.compacted_to)
             else:

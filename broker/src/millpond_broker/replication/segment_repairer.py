@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.errors import InvalidRequest, MillpondError, StorageFailed, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.backoff import Backoff
@@ -32,6 +33,7 @@ from millpond_broker.replication.log_tasks import LogWork, ReplaceSegment
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
+from millpond_broker.storage.replica import without_erased
 from millpond_broker.storage.salvage import read_after_damage, read_intact
 from millpond_broker.storage.segment_repair import SegmentRepair, Unrepairable
 from millpond_broker.system import Blocking, Clock
@@ -79,9 +81,11 @@ class SegmentRepairer:
         name: str,
         sources: Callable[[Key], Sequence[int]],
         assign_role_again: Callable[[Key], None],
+        erasing: Callable[[Key], Erasing | None],
     ) -> None:
         """`name` is unique to this start of the broker. `sources` returns the brokers to ask for batches of a
-        partition, and `assign_role_again` gives a replica its role again.
+        partition, and `assign_role_again` gives a replica its role again. `erasing` returns what the
+        unfinished erasures cover in a partition.
         """
         self._files = files
         self._others = others
@@ -92,6 +96,7 @@ class SegmentRepairer:
         self._name = name
         self._sources = sources
         self._assign_role_again = assign_role_again
+        self._erasing = erasing
         self._cases: dict[Partition, _RepairAttempts] = {}  # at most the partitions of this broker
         self._consents: dict[Partition, _Consent] = {}  # likewise
         self._repairs = 0  # counts the attempts, so that the files of each have their own names
@@ -253,7 +258,10 @@ class SegmentRepairer:
         raise Unrepairable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
 
     async def _ask(self, source: int, asked: ReplicaFetch) -> FetchedBatches:
-        return FetchedBatches.decode(await self._others.ask(source, asked))
+        # An erasure that finishes during the request may still be in the response (rule E2).
+        erasing = self._erasing((asked.topic_id, asked.partition))
+        fetched = FetchedBatches.decode(await self._others.ask(source, asked))
+        return fetched._replace(framed=without_erased(fetched.framed, erasing, 0))
 
     async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
         """Answer a `ReplicaFetch`, whatever the role of this replica and the state of its log."""

@@ -113,6 +113,7 @@ def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
         min_insync=topic.min_insync,
         # Clients pass the settings on when they create a companion, so none may be above the cluster's level.
         config=texts_of(topic.config, level) | notes,
+        last_erasure=topic.last_erasure,
     )
 
 

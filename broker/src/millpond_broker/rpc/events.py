@@ -38,12 +38,13 @@ class EventService:
                 after_index = max(after_index, event.index)
                 break
             shown = [change for change in event.partitions if is_shown(change.topic)]
-            if event.partitions and not shown:
+            if (event.partitions and not shown) or (event.erased and not is_shown(event.erased.topic)):
                 continue
             listed = shown[: min(request.partitions_max, room)]
             room -= len(listed)
             partitions = [pb.PartitionChange(**change._asdict()) for change in listed]
             fields: dict[str, Any] = event._asdict() | {"partitions": partitions}
+            fields["erased"] = event.erased and pb.Erased(**event.erased._asdict())
             found.append(pb.ClusterEvent(**fields, partition_count=len(shown)))
         covered = [pb.IndexRange(after=a, through=b) for a, b in buffer.covered_after(after_index)]
         return pb.ListEventsResponse(events=reversed(found), covered=covered)

@@ -43,6 +43,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "DescribeWorkRequest": ("group",),
         "ElectLeadersRequest": ("name",),
         "EndTransactionRequest": ("transactional_id", "groups"),
+        "Erased": ("topic",),
         "ExtendRequest": ("group",),
         "FindSchemaRequest": ("subject",),
         "FinishTransactionRequest": ("transactional_id",),

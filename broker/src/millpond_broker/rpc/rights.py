@@ -98,6 +98,7 @@ _DEAD_LETTER_NOTE: Final = "write to a dead-letter topic that was created manual
 _OWNER_NOTE: Final = "to replace or cancel the message of another principal: administer the topic"
 _SEES_SUBJECT: Final = MethodRights((_topic(_DESCRIBE, "subject"),))
 _SEES_QUEUE: Final = MethodRights((_topic(_VIEW, "topic_id"), _group(_VIEW)))
+_DELETES_RECORDS: Final = MethodRights((_topic(_ADMINISTER, "topic_id"),))
 _CONSUME_RIGHTS: Final = (_topic(_READ, "topic_id"), _group(_READ))
 
 ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
@@ -128,8 +129,14 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
         "AdminService/AlterTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
         "AdminService/ListTopicSettings": _served(MethodRights()),
-        "AdminService/TrimTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
-        "AdminService/CompactTopic": _served(MethodRights((_topic(_ADMINISTER, "topic_id"),))),
+        "AdminService/TrimTopic": _DELETES_RECORDS,
+        "AdminService/CompactTopic": _served(_DELETES_RECORDS),
+        "ErasureService/Count": _served(_DELETES_RECORDS),
+        "ErasureService/CancelScheduled": MethodRights((_topic(_ADMINISTER, "topic_ids"),)),
+        "ErasureService/Prepare": _DELETES_RECORDS,
+        "ErasureService/ForgetReasons": _DELETES_RECORDS,
+        "ErasureService/Begin": MethodRights((_topic(_ADMINISTER, "topics.topic_id"),)),
+        "ErasureService/List": _served(_DELETES_RECORDS),
         "AdminService/ReassignPartitions": _served(_ADMINISTRATOR),
         "AdminService/ElectLeaders": _served(_ADMINISTRATOR),
         "AdminService/DrainBroker": _served(_ADMINISTRATOR),

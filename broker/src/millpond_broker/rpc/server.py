@@ -18,6 +18,7 @@ from millpond.v1 import (
     activity_pb2,
     admin_pb2,
     backup_pb2,
+    erasures_pb2,
     events_pb2,
     fetch_pb2,
     groups_pb2,
@@ -42,6 +43,7 @@ from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, bidi
 from millpond_broker.rpc.code_flow import CodeFlow
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.erasures import ErasureService
 from millpond_broker.rpc.events import EventService
 from millpond_broker.rpc.fetch import FetchService
 from millpond_broker.rpc.groups import GroupService
@@ -148,6 +150,7 @@ def services(
         "OffsetService": (offsets_pb2, OffsetService(broker).handlers()),
         "AdminService": (admin_pb2, AdminService(broker).handlers()),
         "AccessService": (access_pb2, AccessService(broker).handlers()),
+        "ErasureService": (erasures_pb2, ErasureService(broker).handlers()),
         "EventService": (events_pb2, EventService(broker).handlers()),
         "ActivityService": (activity_pb2, ActivityService(broker).handlers()),
         "BackupService": (backup_pb2, BackupService(broker).handlers()),

@@ -761,9 +761,17 @@ class Schedules:
         """Return one page of a partition's unproduced messages. Raises as `ScheduledLog.waiting` and
         `Coordinators.at`.
         """
+        return await (await self.log_at(partition)).waiting(offset, changed_since)
+
+    async def log_at(self, partition: int) -> ScheduledLog:
+        """Return a partition's log, once it has all that transactions have committed. Raises as `waiting`."""
         coordinator = self._coordinator_at(partition)
         await coordinator.wait_for_committed_transactions()
-        return await coordinator.host.waiting(offset, changed_since)
+        return coordinator.host
+
+    def hosts(self) -> Iterator[ScheduledLog]:
+        """Yield the hosts of the coordinators that serve on this broker."""
+        return (coordinator.host for coordinator in self._coordinators.serving())
 
     async def hold(self, partition: int, holder: int, seconds: float) -> Held:
         """Call `hold` of a partition's coordinator. Also raises as `Coordinators.at`."""

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -417,6 +417,13 @@ class ScheduledLog(MachineHost):
 
     # --- trimming -------------------------------------------------------------------------------------
 
+    def trim_obsolete(self, topic_ids: Collection[bytes]) -> int:
+        """As in `MachineHost`. A log that has had no message of these topics is not rewritten."""
+        has_had_transactions = bool(self._markers)  # the topics of their messages are not known
+        if has_had_transactions or any(map(self.messages.targets_of, topic_ids)):
+            return super().trim_obsolete(topic_ids)
+        return self.partition.bounds().log_start
+
     async def _write_snapshots_when_due(self) -> None:
         """Trim the log whenever that is due, until cancelled. This log has no snapshots, and is trimmed
         instead.
@@ -446,7 +453,7 @@ class ScheduledLog(MachineHost):
         log = self.partition.leading()[0]
         if self._trim_end <= log.log_start:
             return False
-        if self._has_outlived_segment():
+        if self._must_drop_obsolete():
             return True
         # The size that the live records take in the log, estimated by the average compression.
         live_bytes = self.messages.live_bytes * self._stored_bytes / self._record_bytes

@@ -542,7 +542,8 @@ class FetchSession:
 
         # The first choice is to leave large batches in their file.
         is_cold = False
-        if offsets and subscription.batch_bytes >= LARGE_BYTES and not self._read_ahead.has(subscription):
+        is_large = subscription.batch_bytes >= LARGE_BYTES and partition.erasing is None
+        if offsets and is_large and not self._read_ahead.has(subscription):
             room_bytes = self.room_for_files()
             if room_bytes is not None:
                 self._file_room_bytes = room_bytes
@@ -559,7 +560,7 @@ class FetchSession:
                 subscription, log, offsets, bytes_max, MESSAGE_BATCHES, is_cold=is_cold
             )
             if stored is None or stored:
-                return stored
+                return stored and partition.without_erased(stored)
         else:
             self._read_ahead.forget(subscription)
 

@@ -1,4 +1,4 @@
-"""Cleans sealed segments of a compacted log: reads them, and writes their surviving records to new files.
+"""Cleans sealed segments for a compaction or an erasure, and writes their surviving records to new files.
 
 `clean` may run in any thread or process, since it changes nothing that others use. It reports each new file
 once the file is durable, for the owner of the log to put it in place (`replacing`). Only the records written
@@ -11,12 +11,14 @@ can hold, only a part of the log is cleaned, and the next pass continues there.
 from __future__ import annotations
 
 import errno
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from millpond.wire.erasures import Erasing, without_records
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.records.batch import Batch
@@ -81,6 +83,10 @@ class CleaningJob:
     """Whether the disk is short of space, so that the pass must not wait for an idle processor."""
     spare_bytes: int = SPARE_BYTES
     """The space that the pass leaves free on the disk."""
+    erasing: Erasing | None = None
+    """If set, the pass removes these records and nothing else. `dirty_from` is then the log start, and the
+    segment at `rules.clean_end` is not sealed.
+    """
 
     def as_urgent(self) -> CleaningJob:
         """Return this job for a disk that is near its reserve."""
@@ -94,13 +100,15 @@ class CleanedSegment(NamedTuple):
     next_offset: int
     size_bytes: int
     size_bytes_before: int
+    erased: tuple[tuple[int, int], ...] = ()
+    """The numbers of erasures, each with how many records it has removed."""
 
 
 class CleaningReport(NamedTuple):
     """The summary of a compaction pass, yielded after all its segments."""
 
     cleaned_to: int
-    """Below this offset, each key has one record."""
+    """Below this offset, each key has one record; after an erasure, no erased record is left."""
     records_removed: int
     next_deletion_ms: int | None
     """When the next tombstones may be removed."""
@@ -116,6 +124,9 @@ def clean(
     others has made room. Raises LogDamaged, and OSError: ENOSPC if there is no room for any, ENOENT if a
     segment was deleted meanwhile.
     """
+    if job.erasing is not None:
+        yield from _erase(files, job, job.erasing, pace)
+        return
     latest, end = _latest_by_key(files, job, pace)
     rules = replace(job.rules, clean_end=end)
     records_removed = 0
@@ -159,6 +170,39 @@ def clean(
             raise OSError(errno.ENOSPC, "no room for any segment", str(job.output))
         cleaned_to = job.dirty_from
     yield CleaningReport(cleaned_to, records_removed, min(deletion_times_ms, default=None))
+
+
+def _erase(
+    files: Files, job: CleaningJob, erasing: Erasing, pace: Pace
+) -> Iterator[CleanedSegment | CleaningReport]:
+    """Rewrite each segment that has erased records (rule E3). End early at such a segment if it is not
+    sealed.
+    """
+    counts = Counter[int]()
+
+    def filtered(batch: Batch) -> Batch:
+        erased = erasing.erased_in(batch, job.dirty_from)
+        counts.update(erased.values())
+        return without_records(batch, erased) if erased and not job.is_dry else batch
+
+    for info in job.segments:
+        counts.clear()
+        batches = partial(_read_batches, files, job, [info], pace)
+        if job.is_dry:
+            size_bytes = _stored_bytes(map(filtered, batches()))
+        elif not any(erasing.erased_in(batch, job.dirty_from) for batch in batches()):
+            continue
+        elif info.base_offset >= job.rules.clean_end:
+            yield CleaningReport(info.base_offset, 0, None)
+            return
+        else:
+            if not files.exists(job.output):
+                files.make_directory(job.output)
+            if files.free_bytes(job.output) < info.size_bytes + job.spare_bytes:
+                raise OSError(errno.ENOSPC, "no room for another segment", str(job.output))
+            size_bytes = _write_segment(files, job, [info], map(filtered, batches()), pace)
+        yield CleanedSegment(*info[:2], size_bytes, info.size_bytes, tuple(counts.items()))
+    yield CleaningReport(erasing.end, 0, None)
 
 
 def _needs_rewrite(

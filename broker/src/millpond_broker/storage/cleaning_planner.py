@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import (
     DIRTY_BYTES_MIN,
@@ -40,6 +41,7 @@ class PlannedLog(Protocol):
     options: LogOptions
     producers: Producers
     generation: int
+    log_start: int
     durable_end: int
     log_end: int
 
@@ -185,6 +187,27 @@ class CleaningPlanner:
             index_interval_bytes=log.options.index_interval_bytes,
             generation=log.generation,
             spare_bytes=0,
+        )
+
+    def plan_erasure(self, erasing: Erasing, start: int, unique: str, *, is_dry: bool) -> CleaningJob:
+        """Return a job that erases records from offset `start` on. See `Log.plan_erasure`."""
+        log = self._log
+        first, *later = [
+            info for info in self._segments.infos() if info.base_offset >= start
+        ] or self._segments.infos()[-1:]
+        return CleaningJob(
+            directory=log.directory,
+            output=output_directory(log.directory, unique),
+            segments=(first, *(info for info in later if info.base_offset < erasing.end)),
+            dirty_from=log.log_start,
+            rules=Rules(
+                clean_end=self._segments.last.base_offset, settled_below=0, now_ms=0, delete_retention_ms=None
+            ),
+            segment_bytes=log.options.segment_bytes,
+            index_interval_bytes=log.options.index_interval_bytes,
+            is_dry=is_dry,
+            generation=log.generation,
+            erasing=erasing,
         )
 
     # --- sweeps ---------------------------------------------------------------------------------------

@@ -9,9 +9,11 @@ are never copied.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import chain
 
 from crc32c import crc32c
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.records.batch import Batch
 from millpond.wire.records.frame import FRAME_BYTES, check_frame, pack_frame
@@ -106,8 +108,22 @@ def beginning_at(framed: bytes, offset: int) -> bytes:
         return framed
     end = FRAME_BYTES + header.size_bytes
     first = Batch(header, framed[FRAME_BYTES:end])
-    shortened = bytes(part_of(first, offset, header.next_offset).data)
-    return b"".join((pack_frame(shortened[:CRC_START], offset, offset), shortened, framed[end:]))
+    shortened = part_of(first, offset, header.next_offset)
+    return b"".join((frame_of(shortened), shortened.data, framed[end:]))
+
+
+def without_erased(framed: bytes, erasing: Erasing | None, log_start: int) -> bytes:
+    """Return framed batches of a push or a repair without their erased records. Raises as `parse_push`."""
+    if erasing is None or not framed:
+        return framed
+    pushed = parse_push(framed)
+    batches = (erasing.filtered(batch, log_start) for batch in map(Batch, pushed.headers, pushed.views))
+    return b"".join(chain.from_iterable((frame_of(batch), batch.data) for batch in batches))
+
+
+def frame_of(batch: Batch) -> bytes:
+    """Return a frame for a rewritten batch, which says that everything before the batch was durable."""
+    return pack_frame(batch.header.pack(), batch.header.base_offset, batch.header.base_offset)
 
 
 def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:

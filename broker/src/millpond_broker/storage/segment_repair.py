@@ -260,11 +260,14 @@ class SegmentRepair:
         self._add_filling(filling)
 
     def _add_filling(self, filling: Filling) -> None:
-        before = self._size_bytes
         for batch in filling.batches:
             self._add(batch)
-            self._has_lost_batches |= is_lost(batch.header)
-        self._filled_bytes += self._size_bytes - before
+            header = batch.header
+            self._has_lost_batches |= is_lost(header)
+            # An erasure can make a batch larger, and may have reached only one of the two replicas.
+            is_erased = header.attributes & Attributes.OFFSET_DELTAS and header.record_count
+            if self._damaged_log.may_have_gaps or not is_erased:
+                self._filled_bytes += FRAME_BYTES + header.size_bytes
         self._offset = filling.next_offset
 
     def _add(self, batch: Batch) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Final
 
+from millpond.wire.errors import UnsupportedFormat
 from millpond_broker.child_messages import ChildMessage, from_line, to_line
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport, clean
 from millpond_broker.storage.files import Files, OsFiles
@@ -91,6 +92,8 @@ def clean_throttled(job_line: bytes) -> Iterator[bytes]:
         yield to_line(DamageFound(error.offset, error.reason))
     except OSError as error:
         yield to_line(DiskFailed(error.errno, str(error)))
+    except UnsupportedFormat as error:  # an erasure cannot skip such a batch
+        yield to_line(DiskFailed(None, str(error)))
 
 
 def _keep_old_segments_open(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterator[bytes]:

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Envelope(_message.Message):
-    __slots__ = ("format", "proposer", "sequence", "controller_epoch", "role_since", "init_cluster", "register_broker", "claim_controller", "create_topic", "delete_topic", "add_partitions", "set_topic_config", "change_partitions", "allocate_producer_ids", "barrier", "add_voter", "remove_voter", "raise_feature_level", "fence_broker", "unfence_broker", "stop_broker", "alter_partitions", "give_up_partitions", "elect_leaders", "reassign_partitions", "finish_reassignments", "set_queue", "delete_queue", "set_queue_defaults", "set_token", "revoke_token", "set_user", "delete_user", "change_rules", "change_members", "change_quota", "set_leaving", "forget_broker", "set_agreed_time", "set_balancing", "set_role", "set_issuer", "remove_issuer", "request_keys", "store_keys", "add_session", "move_cluster", "record_trim", "record_key_writer", "change_paused_keys")
+    __slots__ = ("format", "proposer", "sequence", "controller_epoch", "role_since", "init_cluster", "register_broker", "claim_controller", "create_topic", "delete_topic", "add_partitions", "set_topic_config", "change_partitions", "allocate_producer_ids", "barrier", "add_voter", "remove_voter", "raise_feature_level", "fence_broker", "unfence_broker", "stop_broker", "alter_partitions", "give_up_partitions", "elect_leaders", "reassign_partitions", "finish_reassignments", "set_queue", "delete_queue", "set_queue_defaults", "set_token", "revoke_token", "set_user", "delete_user", "change_rules", "change_members", "change_quota", "set_leaving", "forget_broker", "set_agreed_time", "set_balancing", "set_role", "set_issuer", "remove_issuer", "request_keys", "store_keys", "add_session", "move_cluster", "record_trim", "record_key_writer", "change_paused_keys", "begin_erasure", "record_erasure_trims", "confirm_erasure")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,9 @@ class Envelope(_message.Message):
     RECORD_TRIM_FIELD_NUMBER: _ClassVar[int]
     RECORD_KEY_WRITER_FIELD_NUMBER: _ClassVar[int]
     CHANGE_PAUSED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    BEGIN_ERASURE_FIELD_NUMBER: _ClassVar[int]
+    RECORD_ERASURE_TRIMS_FIELD_NUMBER: _ClassVar[int]
+    CONFIRM_ERASURE_FIELD_NUMBER: _ClassVar[int]
     format: int
     proposer: bytes
     sequence: int
@@ -108,7 +111,10 @@ class Envelope(_message.Message):
     record_trim: RecordTrim
     record_key_writer: RecordKeyWriter
     change_paused_keys: ChangePausedKeys
-    def __init__(self, format: _Optional[int] = ..., proposer: _Optional[bytes] = ..., sequence: _Optional[int] = ..., controller_epoch: _Optional[int] = ..., role_since: _Optional[int] = ..., init_cluster: _Optional[_Union[InitCluster, _Mapping]] = ..., register_broker: _Optional[_Union[RegisterBroker, _Mapping]] = ..., claim_controller: _Optional[_Union[ClaimController, _Mapping]] = ..., create_topic: _Optional[_Union[CreateTopic, _Mapping]] = ..., delete_topic: _Optional[_Union[DeleteTopic, _Mapping]] = ..., add_partitions: _Optional[_Union[AddPartitions, _Mapping]] = ..., set_topic_config: _Optional[_Union[SetTopicConfig, _Mapping]] = ..., change_partitions: _Optional[_Union[ChangePartitions, _Mapping]] = ..., allocate_producer_ids: _Optional[_Union[AllocateProducerIds, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., add_voter: _Optional[_Union[AddVoter, _Mapping]] = ..., remove_voter: _Optional[_Union[RemoveVoter, _Mapping]] = ..., raise_feature_level: _Optional[_Union[RaiseFeatureLevel, _Mapping]] = ..., fence_broker: _Optional[_Union[FenceBroker, _Mapping]] = ..., unfence_broker: _Optional[_Union[UnfenceBroker, _Mapping]] = ..., stop_broker: _Optional[_Union[StopBroker, _Mapping]] = ..., alter_partitions: _Optional[_Union[AlterPartitions, _Mapping]] = ..., give_up_partitions: _Optional[_Union[GiveUpPartitions, _Mapping]] = ..., elect_leaders: _Optional[_Union[ElectLeaders, _Mapping]] = ..., reassign_partitions: _Optional[_Union[ReassignPartitions, _Mapping]] = ..., finish_reassignments: _Optional[_Union[FinishReassignments, _Mapping]] = ..., set_queue: _Optional[_Union[SetQueue, _Mapping]] = ..., delete_queue: _Optional[_Union[DeleteQueue, _Mapping]] = ..., set_queue_defaults: _Optional[_Union[SetQueueDefaults, _Mapping]] = ..., set_token: _Optional[_Union[SetToken, _Mapping]] = ..., revoke_token: _Optional[_Union[RevokeToken, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., change_rules: _Optional[_Union[ChangeRules, _Mapping]] = ..., change_members: _Optional[_Union[ChangeMembers, _Mapping]] = ..., change_quota: _Optional[_Union[ChangeQuota, _Mapping]] = ..., set_leaving: _Optional[_Union[SetLeaving, _Mapping]] = ..., forget_broker: _Optional[_Union[ForgetBroker, _Mapping]] = ..., set_agreed_time: _Optional[_Union[SetAgreedTime, _Mapping]] = ..., set_balancing: _Optional[_Union[SetBalancing, _Mapping]] = ..., set_role: _Optional[_Union[SetRole, _Mapping]] = ..., set_issuer: _Optional[_Union[SetIssuer, _Mapping]] = ..., remove_issuer: _Optional[_Union[RemoveIssuer, _Mapping]] = ..., request_keys: _Optional[_Union[RequestKeys, _Mapping]] = ..., store_keys: _Optional[_Union[StoreKeys, _Mapping]] = ..., add_session: _Optional[_Union[AddSession, _Mapping]] = ..., move_cluster: _Optional[_Union[MoveCluster, _Mapping]] = ..., record_trim: _Optional[_Union[RecordTrim, _Mapping]] = ..., record_key_writer: _Optional[_Union[RecordKeyWriter, _Mapping]] = ..., change_paused_keys: _Optional[_Union[ChangePausedKeys, _Mapping]] = ...) -> None: ...
+    begin_erasure: BeginErasure
+    record_erasure_trims: RecordErasureTrims
+    confirm_erasure: ConfirmErasure
+    def __init__(self, format: _Optional[int] = ..., proposer: _Optional[bytes] = ..., sequence: _Optional[int] = ..., controller_epoch: _Optional[int] = ..., role_since: _Optional[int] = ..., init_cluster: _Optional[_Union[InitCluster, _Mapping]] = ..., register_broker: _Optional[_Union[RegisterBroker, _Mapping]] = ..., claim_controller: _Optional[_Union[ClaimController, _Mapping]] = ..., create_topic: _Optional[_Union[CreateTopic, _Mapping]] = ..., delete_topic: _Optional[_Union[DeleteTopic, _Mapping]] = ..., add_partitions: _Optional[_Union[AddPartitions, _Mapping]] = ..., set_topic_config: _Optional[_Union[SetTopicConfig, _Mapping]] = ..., change_partitions: _Optional[_Union[ChangePartitions, _Mapping]] = ..., allocate_producer_ids: _Optional[_Union[AllocateProducerIds, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., add_voter: _Optional[_Union[AddVoter, _Mapping]] = ..., remove_voter: _Optional[_Union[RemoveVoter, _Mapping]] = ..., raise_feature_level: _Optional[_Union[RaiseFeatureLevel, _Mapping]] = ..., fence_broker: _Optional[_Union[FenceBroker, _Mapping]] = ..., unfence_broker: _Optional[_Union[UnfenceBroker, _Mapping]] = ..., stop_broker: _Optional[_Union[StopBroker, _Mapping]] = ..., alter_partitions: _Optional[_Union[AlterPartitions, _Mapping]] = ..., give_up_partitions: _Optional[_Union[GiveUpPartitions, _Mapping]] = ..., elect_leaders: _Optional[_Union[ElectLeaders, _Mapping]] = ..., reassign_partitions: _Optional[_Union[ReassignPartitions, _Mapping]] = ..., finish_reassignments: _Optional[_Union[FinishReassignments, _Mapping]] = ..., set_queue: _Optional[_Union[SetQueue, _Mapping]] = ..., delete_queue: _Optional[_Union[DeleteQueue, _Mapping]] = ..., set_queue_defaults: _Optional[_Union[SetQueueDefaults, _Mapping]] = ..., set_token: _Optional[_Union[SetToken, _Mapping]] = ..., revoke_token: _Optional[_Union[RevokeToken, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., change_rules: _Optional[_Union[ChangeRules, _Mapping]] = ..., change_members: _Optional[_Union[ChangeMembers, _Mapping]] = ..., change_quota: _Optional[_Union[ChangeQuota, _Mapping]] = ..., set_leaving: _Optional[_Union[SetLeaving, _Mapping]] = ..., forget_broker: _Optional[_Union[ForgetBroker, _Mapping]] = ..., set_agreed_time: _Optional[_Union[SetAgreedTime, _Mapping]] = ..., set_balancing: _Optional[_Union[SetBalancing, _Mapping]] = ..., set_role: _Optional[_Union[SetRole, _Mapping]] = ..., set_issuer: _Optional[_Union[SetIssuer, _Mapping]] = ..., remove_issuer: _Optional[_Union[RemoveIssuer, _Mapping]] = ..., request_keys: _Optional[_Union[RequestKeys, _Mapping]] = ..., store_keys: _Optional[_Union[StoreKeys, _Mapping]] = ..., add_session: _Optional[_Union[AddSession, _Mapping]] = ..., move_cluster: _Optional[_Union[MoveCluster, _Mapping]] = ..., record_trim: _Optional[_Union[RecordTrim, _Mapping]] = ..., record_key_writer: _Optional[_Union[RecordKeyWriter, _Mapping]] = ..., change_paused_keys: _Optional[_Union[ChangePausedKeys, _Mapping]] = ..., begin_erasure: _Optional[_Union[BeginErasure, _Mapping]] = ..., record_erasure_trims: _Optional[_Union[RecordErasureTrims, _Mapping]] = ..., confirm_erasure: _Optional[_Union[ConfirmErasure, _Mapping]] = ...) -> None: ...
 
 class InitCluster(_message.Message):
     __slots__ = ("cluster_id", "voters", "feature_level")
@@ -753,3 +759,59 @@ class ChangePausedKeys(_message.Message):
     pause: _containers.RepeatedScalarFieldContainer[bytes]
     resume: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, topic_id: _Optional[bytes] = ..., group: _Optional[str] = ..., pause: _Optional[_Iterable[bytes]] = ..., resume: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class BeginErasure(_message.Message):
+    __slots__ = ("topics", "salt", "digests", "internal_ids", "principal")
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    SALT_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    INTERNAL_IDS_FIELD_NUMBER: _ClassVar[int]
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    topics: _containers.RepeatedCompositeFieldContainer[ErasedEnds]
+    salt: bytes
+    digests: bytes
+    internal_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    principal: str
+    def __init__(self, topics: _Optional[_Iterable[_Union[ErasedEnds, _Mapping]]] = ..., salt: _Optional[bytes] = ..., digests: _Optional[bytes] = ..., internal_ids: _Optional[_Iterable[bytes]] = ..., principal: _Optional[str] = ...) -> None: ...
+
+class ErasedEnds(_message.Message):
+    __slots__ = ("topic_id", "ends")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    ENDS_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    ends: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic_id: _Optional[bytes] = ..., ends: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RecordErasureTrims(_message.Message):
+    __slots__ = ("number", "trims")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    TRIMS_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    trims: _containers.RepeatedCompositeFieldContainer[ErasedLog]
+    def __init__(self, number: _Optional[int] = ..., trims: _Optional[_Iterable[_Union[ErasedLog, _Mapping]]] = ...) -> None: ...
+
+class ErasedLog(_message.Message):
+    __slots__ = ("topic_id", "partition", "end", "leader_epoch")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    end: int
+    leader_epoch: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+
+class ConfirmErasure(_message.Message):
+    __slots__ = ("number", "broker_id", "records", "rewritten_bytes", "set_aside")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    REWRITTEN_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SET_ASIDE_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    broker_id: int
+    records: _containers.RepeatedScalarFieldContainer[int]
+    rewritten_bytes: int
+    set_aside: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, number: _Optional[int] = ..., broker_id: _Optional[int] = ..., records: _Optional[_Iterable[int]] = ..., rewritten_bytes: _Optional[int] = ..., set_aside: _Optional[_Iterable[str]] = ...) -> None: ...

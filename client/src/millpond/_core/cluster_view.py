@@ -71,6 +71,8 @@ class TopicView(NamedTuple):
     replicas: int
     min_insync: int
     config: Mapping[str, str]
+    last_erasure: int = 0
+    """The number of the latest erasure that covers the topic, or 0."""
 
     @property
     def record_bytes_max(self) -> int:

@@ -40,6 +40,7 @@ from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
 from millpond.admin.demand import DemandAdmin
+from millpond.admin.erasures import ErasureAdmin
 from millpond.admin.events import EventAdmin
 from millpond.admin.groups import GroupAdmin
 from millpond.admin.issuers import IssuerAdmin
@@ -243,6 +244,7 @@ class Admin(
     MessageTraces,
     ActivityAdmin,
     DemandAdmin,
+    ErasureAdmin,
     EventAdmin,
     LoadAdmin,
     GroupAdmin,

@@ -204,6 +204,7 @@ class Admin:
         UnknownTopic: The topic does not exist.
         UnknownPartition: The topic has no such partition.
     """
+    erase = _as_blocking(asyncio_admin.Admin.erase)
     compact_topic = _as_blocking(asyncio_admin.Admin.compact_topic)
     """Compact a topic immediately.
 

@@ -35,7 +35,7 @@ class IndexRange(_message.Message):
     def __init__(self, after: _Optional[int] = ..., through: _Optional[int] = ...) -> None: ...
 
 class ClusterEvent(_message.Message):
-    __slots__ = ("index", "time_ms", "kind", "reason", "broker", "partitions", "partition_count", "decided_here", "addresses")
+    __slots__ = ("index", "time_ms", "kind", "reason", "broker", "partitions", "partition_count", "decided_here", "addresses", "erased")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -45,6 +45,7 @@ class ClusterEvent(_message.Message):
     PARTITION_COUNT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_HERE_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    ERASED_FIELD_NUMBER: _ClassVar[int]
     index: int
     time_ms: int
     kind: str
@@ -54,7 +55,20 @@ class ClusterEvent(_message.Message):
     partition_count: int
     decided_here: bool
     addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., broker: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionChange, _Mapping]]] = ..., partition_count: _Optional[int] = ..., decided_here: bool = ..., addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    erased: Erased
+    def __init__(self, index: _Optional[int] = ..., time_ms: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., broker: _Optional[int] = ..., partitions: _Optional[_Iterable[_Union[PartitionChange, _Mapping]]] = ..., partition_count: _Optional[int] = ..., decided_here: bool = ..., addresses: _Optional[_Iterable[str]] = ..., erased: _Optional[_Union[Erased, _Mapping]] = ...) -> None: ...
+
+class Erased(_message.Message):
+    __slots__ = ("topic", "principal", "keys", "records")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    principal: str
+    keys: int
+    records: int
+    def __init__(self, topic: _Optional[str] = ..., principal: _Optional[str] = ..., keys: _Optional[int] = ..., records: _Optional[int] = ...) -> None: ...
 
 class PartitionChange(_message.Message):
     __slots__ = ("topic", "partition", "old_leader", "new_leader", "old_isr", "new_isr", "old_replicas", "new_replicas")

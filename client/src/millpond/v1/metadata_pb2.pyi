@@ -125,7 +125,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[str] = ..., voter: bool = ..., leaving: bool = ..., start: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
-    __slots__ = ("name", "topic_id", "partitions", "replicas", "min_insync", "config")
+    __slots__ = ("name", "topic_id", "partitions", "replicas", "min_insync", "config", "last_erasure")
     class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -139,13 +139,15 @@ class Topic(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     MIN_INSYNC_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
+    LAST_ERASURE_FIELD_NUMBER: _ClassVar[int]
     name: str
     topic_id: bytes
     partitions: _containers.RepeatedCompositeFieldContainer[Partition]
     replicas: int
     min_insync: int
     config: _containers.ScalarMap[str, str]
-    def __init__(self, name: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    last_erasure: int
+    def __init__(self, name: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Partition, _Mapping]]] = ..., replicas: _Optional[int] = ..., min_insync: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., last_erasure: _Optional[int] = ...) -> None: ...
 
 class Partition(_message.Message):
     __slots__ = ("partition", "leader", "leader_epoch", "partition_epoch", "replicas", "isr", "elr", "adding", "removing", "throttle")

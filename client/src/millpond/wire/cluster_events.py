@@ -29,6 +29,8 @@ _KINDS: Final = {
     "move_started": "{partitions} started moving",
     "move_finished": "{partitions} finished moving",
     "move_cancelled": "the move of {partitions} was cancelled",
+    "erase_started": "{who} began to erase {keys} from {topic}",
+    "erase_finished": "{who} erased {keys} with {records} from {topic}",
     "gap": "no reachable broker has a record of what happened here",
 }
 _REASONS: Final = {
@@ -75,6 +77,15 @@ class PartitionChange(NamedTuple):
     """The replicas after the event. For a move, its target."""
 
 
+class Erased(NamedTuple):
+    """Who has erased how much from a topic. `records` is 0 until the erasure has finished."""
+
+    topic: str
+    principal: str
+    keys: int
+    records: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class ClusterEvent:
     """A change to one broker, or to several partitions for the same reason."""
@@ -97,6 +108,10 @@ class ClusterEvent:
     """How many partitions changed, including those beyond `partitions_max`."""
     addresses: tuple[str, ...] = ()
     """For `"duplicate_broker"`: the address of the registered process, then of the one that is locked out."""
+    erased: Erased | None = None
+    """For `"erase_started"` and `"erase_finished"`: the `topic`, the `principal`, and how many `keys` and
+    `records`.
+    """
 
     @property
     def message(self) -> str:
@@ -108,6 +123,7 @@ class ClusterEvent:
             self.partitions,
             self.partition_count,
             addresses=self.addresses,
+            erased=self.erased,
         )
 
     def as_dict(self) -> dict[str, Any]:
@@ -123,10 +139,19 @@ def describe(
     count: int,
     *,
     addresses: Sequence[str] = (),
+    erased: Erased | None = None,
 ) -> str:
     """Describe an event in one line. `count` includes the partitions that are not listed."""
-    noun = "1 partition" if count == 1 else f"{count:,} partitions"
-    text = _KINDS[kind].format(broker=broker, partitions=noun) if kind in _KINDS else kind
+    if erased is not None:
+        keys, records = _counted(erased.keys, "key"), _counted(erased.records, "record")
+        return _KINDS[kind].format(
+            who=erased.principal or "a client", keys=keys, records=records, topic=erased.topic
+        )
+    text = (
+        _KINDS[kind].format(broker=broker, partitions=_counted(count, "partition"))
+        if kind in _KINDS
+        else kind
+    )
     if kind == "duplicate_broker":
         text += " ({} is registered, {} is locked out)".format(*addresses)
     if reason in _REASONS:
@@ -139,6 +164,10 @@ def describe(
     if examples and count > len(examples):
         examples.append(f"{count - len(examples):,} more")
     return f"{text} ({'; '.join(examples)})" if examples else text
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def describe_change(kind: str, change: PartitionChange) -> str:

@@ -16,6 +16,8 @@ PAUSED_KEYS_LEVEL: Final = 28
 """A queue can have paused keys, and the settings `on_dead` and `depth_per_key`."""
 ORDER_PAUSES_LEVEL: Final = 28
 """The order values of tasks can be paused (rule J28)."""
+ERASURES_LEVEL: Final = 28
+"""The records of keys can be erased (rule E1)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

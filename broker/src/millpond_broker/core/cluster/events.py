@@ -6,7 +6,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from millpond.wire.cluster_events import PartitionChange
+from millpond.wire.cluster_events import Erased, PartitionChange
+from millpond.wire.erasures import DIGEST_BYTES
 from millpond.wire.names import is_reserved_name
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata import commands
@@ -40,6 +41,7 @@ class Event(NamedTuple):
     partitions: tuple[PartitionChange, ...]
     decided_here: bool
     addresses: tuple[str, ...] = ()
+    erased: Erased | None = None
 
 
 class Decisions(NamedTuple):
@@ -65,7 +67,8 @@ def events_of(change: Change, time_ms: int, decisions: Decisions | None) -> list
     command = change.command
     elections = command.elections if isinstance(command, commands.ElectLeaders) else ()
     kinds = {(each.topic_id, each.partition): each.kind for each in elections}
-    for topic, number, old, new in change.partitions:
+    # The leader epochs that an erasure begins are no elections.
+    for topic, number, old, new in () if isinstance(command, commands.BeginErasure) else change.partitions:
         cause = _CAUSES.get(type(command), "")
         if election := kinds.get((topic.topic_id, number)):
             cause = commands.ElectionKind(election).name.lower()
@@ -84,10 +87,23 @@ def events_of(change: Change, time_ms: int, decisions: Decisions | None) -> list
         if kind := _move_event(old, new):
             is_cancelled = kind == "move_cancelled"
             grouped[kind, "", None].append(entry._replace(old_replicas=old.target) if is_cancelled else entry)
+    index, is_decider = change.after.version, decisions is not None
     return [
-        Event(change.after.version, time_ms, *key, tuple(sorted(entries, key=_order)), decisions is not None)
-        for key, entries in grouped.items()
+        *(
+            Event(index, time_ms, *key, tuple(sorted(it, key=_order)), is_decider)
+            for key, it in grouped.items()
+        ),
+        *(Event(index, time_ms, kind, "", None, (), is_decider, erased=it) for kind, it in _erasures(change)),
     ]
+
+
+def _erasures(change: Change) -> Iterator[tuple[str, Erased]]:
+    was_waiting = {it.number for it in change.before.erasures if it.waiting}
+    for it in change.after.erasures:
+        is_new = it.number == change.after.version
+        if is_new or (it.number in was_waiting and not it.waiting):
+            erased = Erased(it.topic, it.principal, len(it.digests) // DIGEST_BYTES, sum(it.records))
+            yield "erase_started" if is_new else "erase_finished", erased
 
 
 def _order(entry: PartitionChange) -> tuple[bool, str, int]:

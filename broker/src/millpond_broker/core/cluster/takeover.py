@@ -116,4 +116,6 @@ def taken_over(
         controller_id=None,
         topics=frozen(topics),
         next_producer_id=image.next_producer_id + IDS_SKIPPED,
+        # An imported log may have records that this broker had erased from its own.
+        erasures=tuple(replace(it, waiting=(me,)) if it.waiting else it for it in image.erasures),
     )

@@ -26,11 +26,12 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import FEATURE_LEVEL, PAUSED_KEYS_LEVEL
+from millpond.wire.feature_levels import ERASURES_LEVEL, FEATURE_LEVEL, PAUSED_KEYS_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
     credentials,
+    erasures,
     issuers,
     key_writers,
     leaving,
@@ -48,6 +49,7 @@ from millpond_broker.core.metadata.commands import (
     AllocateProducerIds,
     AlterPartitions,
     Barrier,
+    BeginErasure,
     ChangeMembers,
     ChangePartitions,
     ChangePausedKeys,
@@ -55,6 +57,7 @@ from millpond_broker.core.metadata.commands import (
     ChangeRules,
     ClaimController,
     Command,
+    ConfirmErasure,
     CreateTopic,
     DeleteQueue,
     DeleteTopic,
@@ -69,6 +72,7 @@ from millpond_broker.core.metadata.commands import (
     MoveCluster,
     RaiseFeatureLevel,
     ReassignPartitions,
+    RecordErasureTrims,
     RecordKeyWriter,
     RecordTrim,
     RegisterBroker,
@@ -187,6 +191,9 @@ LEVEL_OF: Final[dict[type, int]] = {
     RecordTrim: TRIMS_LEVEL,
     RecordKeyWriter: KEY_WRITERS_LEVEL,
     ChangePausedKeys: PAUSED_KEYS_LEVEL,
+    BeginErasure: ERASURES_LEVEL,
+    RecordErasureTrims: ERASURES_LEVEL,
+    ConfirmErasure: ERASURES_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -232,6 +239,9 @@ HANDLERS: Final[dict[type, _Handler]] = {
     DeleteQueue: queues.delete_queue,
     SetQueueDefaults: queues.set_queue_defaults,
     ChangePausedKeys: queues.change_paused_keys,
+    BeginErasure: erasures.begin_erasure,
+    RecordErasureTrims: erasures.record_trims,
+    ConfirmErasure: erasures.confirm_erasure,
     SetToken: credentials.set_token,
     RevokeToken: credentials.revoke_token,
     SetUser: credentials.set_user,

@@ -29,6 +29,7 @@ from millpond_broker.core.metadata.commands import (
     StopBroker,
     UnfenceBroker,
 )
+from millpond_broker.core.metadata.erasures import without_expired
 from millpond_broker.core.metadata.image import (
     UNKNOWN_ADDRESS,
     BrokerImage,
@@ -459,4 +460,4 @@ def set_agreed_time(
     image: MetadataImage, _index: int, command: SetAgreedTime
 ) -> tuple[MetadataImage, Applied]:
     """Store the brokers' agreed time, against which a slow clock is detected after a restart (rule 45)."""
-    return replace(image, agreed_at_ms=command.time_ms), Applied()
+    return without_expired(replace(image, agreed_at_ms=command.time_ms)), Applied()

@@ -655,6 +655,56 @@ class ChangePausedKeys:
     resume: tuple[bytes, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class ErasedEnds:
+    """By partition of a topic, the offset before which the records of an erasure's keys are erased."""
+
+    topic_id: bytes
+    ends: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class BeginErasure:
+    """Stores an erasure, and begins a new leader epoch in its partitions (rule E1). Its result is its number."""
+
+    topics: tuple[ErasedEnds, ...]
+    salt: bytes
+    digests: bytes
+    internal_ids: tuple[bytes, ...] = ()
+    """The internal topics whose obsolete records are erased too (rule E5)."""
+    principal: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ErasedLog:
+    """The part of a log that an erasure covers: the batches before `end`, up to a leader epoch."""
+
+    topic_id: bytes
+    partition: int
+    end: int
+    leader_epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class RecordErasureTrims:
+    """Stores how far coordinators have trimmed their logs for an erasure (rule E5)."""
+
+    number: int
+    trims: tuple[ErasedLog, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ConfirmErasure:
+    """Stores that a broker's logs have nothing that an erasure covers (rule E4)."""
+
+    number: int
+    broker_id: int
+    records: tuple[int, ...] = ()
+    """How many records the broker has removed from each of the erasure's `logs`."""
+    rewritten_bytes: int = 0
+    set_aside: tuple[str, ...] = ()
+
+
 Command = (
     InitCluster
     | RegisterBroker
@@ -701,6 +751,9 @@ Command = (
     | RecordTrim
     | RecordKeyWriter
     | ChangePausedKeys
+    | BeginErasure
+    | RecordErasureTrims
+    | ConfirmErasure
 )
 """All commands that can be proposed."""
 

@@ -30,7 +30,8 @@ def with_history(
         if number < len(old.partitions)
     )
     has_new_members = before.brokers is not after.brokers or before.voters is not after.voters
-    if partitions or has_new_members or before.controller_epoch != after.controller_epoch:
+    has_new_erasures = before.erasures is not after.erasures
+    if partitions or has_new_members or has_new_erasures or before.controller_epoch != after.controller_epoch:
         changes = (*history.changes, Change(command, _members(before), _members(after), partitions))
         history = History(history.after_index, changes)
         while len(history.changes) > 1 and _is_too_long(history.changes):
@@ -43,11 +44,12 @@ def _is_too_long(changes: tuple[Change, ...]) -> bool:
 
 
 def _members(image: MetadataImage) -> MetadataImage:
-    """Return only the brokers, voters and controller of an image, so that the rest can be freed."""
+    """Return only the brokers, voters, controller and erasures of an image, so that the rest can be freed."""
     return MetadataImage(
         version=image.version,
         voters=image.voters,
         controller_id=image.controller_id,
         controller_epoch=image.controller_epoch,
         brokers=image.brokers,
+        erasures=image.erasures,
     )

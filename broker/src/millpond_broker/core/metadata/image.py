@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import ClusterReadOnly
 from millpond_broker.core.metadata.access import NO_ACCESS, AccessImage
-from millpond_broker.core.metadata.commands import Assignment, Command, Pairs, Undecodable, Voter
+from millpond_broker.core.metadata.commands import Assignment, Command, ErasedLog, Pairs, Undecodable, Voter
 from millpond_broker.core.metadata.results import CommandResult
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import QueueSettings
@@ -195,6 +195,8 @@ class TopicImage:
     """The queue groups of the topic, sorted by name (rule Q0)."""
     trimmed_to: Mapping[int, int] = field(default_factory=lambda: frozen({}))
     """By partition, the offset before which an operator has chosen to delete all records (rule G11)."""
+    last_erasure: int = 0
+    """The number of the latest erasure that covers the topic, by which copies notice it (rule E6)."""
 
     def min_insync_of(self, replicas: int) -> int:
         """Return the effective minimum ISR of a partition with this many replicas (rule 6)."""
@@ -355,8 +357,35 @@ PRIMARY: Final = ClusterRole()
 """The role of a cluster that was never given one."""
 
 
+@dataclass(frozen=True, slots=True)
+class Erasure:
+    """The erasure of some keys from a topic and its companions (rule E1)."""
+
+    number: int
+    """The index of the command that has begun it."""
+    previous: int
+    """The `last_erasure` of the topic before this one."""
+    topic: str
+    principal: str
+    salt: bytes
+    digests: bytes
+    logs: tuple[ErasedLog, ...]
+    """The partitions that it covers. Those of `topic` come first."""
+    records: tuple[int, ...]
+    """For each of `logs`, the most records that a broker has removed from it."""
+    untrimmed: tuple[tuple[bytes, int], ...]
+    """The internal partitions whose coordinators have yet to trim their logs (rule E5)."""
+    waiting: tuple[int, ...]
+    """The brokers that have not confirmed it. It is finished once there are none."""
+    trims: tuple[ErasedLog, ...] = ()
+    rewritten_bytes: int = 0
+    set_aside: tuple[str, ...] = ()
+    finished_at_ms: int = 0
+    """The agreed time at which it was finished."""
+
+
 class Change(NamedTuple):
-    """What one command changed. `before` and `after` have only the version, controller and members."""
+    """What one command changed. `before` and `after` have only the version, controller, members and erasures."""
 
     command: Command | Undecodable
     before: MetadataImage
@@ -399,6 +428,8 @@ class MetadataImage:
     """A recent time that the clocks of most brokers have shown; 0 if none was stored (rule 45)."""
     balancing: Balancing = Balancing()
     role: ClusterRole = PRIMARY
+    erasures: tuple[Erasure, ...] = ()
+    """The unfinished erasures and the latest finished ones, oldest first."""
     summary: TopicSummary | None = field(default=None, compare=False, repr=False)
     """Derived from `topics`, so it is in no snapshot and no digest."""
     history: History | None = field(default=None, compare=False, repr=False)

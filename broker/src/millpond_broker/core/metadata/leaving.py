@@ -8,6 +8,7 @@ from typing import Final
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.metadata.brokers import TEXT_CHARACTERS_MAX, with_broker
 from millpond_broker.core.metadata.commands import ForgetBroker, SetLeaving
+from millpond_broker.core.metadata.erasures import without_broker
 from millpond_broker.core.metadata.image import MetadataImage, frozen
 from millpond_broker.core.metadata.partition_transitions import after_disk_loss, has_last_copy
 from millpond_broker.core.metadata.replicas import map_partitions, members
@@ -42,6 +43,7 @@ def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> t
         raise InvalidRequest(reason=f"broker {broker_id} does not have this data directory")
     if not broker.is_lost:
         raise InvalidRequest(reason=f"broker {broker_id} is still running")
+    image = without_broker(image, broker_id)
     if not successor and broker_id not in members(image):
         # The broker has neither replicas nor a vote, so it can be removed altogether.
         others = {key: other for key, other in image.brokers.items() if key != broker_id}

@@ -17,6 +17,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, Final
 
+import msgspec
+
 from millpond.wire.errors import ErrorCode
 from millpond_broker.core.metadata import access
 from millpond_broker.core.metadata.commands import Voter
@@ -26,6 +28,7 @@ from millpond_broker.core.metadata.image import (
     BrokerImage,
     BrokerState,
     ClusterRole,
+    Erasure,
     MetadataImage,
     PartitionImage,
     ProposerImage,
@@ -68,6 +71,8 @@ def to_snapshot(image: MetadataImage) -> dict[str, Any]:
         optional["balancing"] = asdict(image.balancing)
     if image.role != PRIMARY:
         optional["role"] = _role_values(image.role)
+    if image.erasures:
+        optional["erasures"] = json.loads(msgspec.json.encode(image.erasures))
     return optional | {
         "format": FORMAT if _is_replicated(image) else 1,
         "version": image.version,
@@ -115,6 +120,7 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
         agreed_at_ms=values.get("agreed_at_ms", 0),
         balancing=Balancing(**values.get("balancing", {})),
         role=_to_role(values["role"]) if "role" in values else PRIMARY,
+        erasures=msgspec.convert(values.get("erasures", ()), tuple[Erasure, ...]),
     )
 
 
@@ -201,6 +207,7 @@ def _topic_values(topic: TopicImage) -> dict[str, Any]:
     return (
         _queue_values("queues", topic.queues)
         | trims
+        | ({"last_erasure": topic.last_erasure} if topic.last_erasure else {})
         | {
             "name": topic.name,
             "replicas": topic.replicas,
@@ -254,6 +261,7 @@ def _to_topic(topic_id: str, values: Mapping[str, Any]) -> TopicImage:
         partitions=tuple(_to_partition(partition) for partition in values["partitions"]),
         queues=_to_queues(values.get("queues", {}), values.get("paused_keys", {})),
         trimmed_to=frozen(dict(values.get("trimmed_to", ()))),
+        last_erasure=values.get("last_erasure", 0),
     )
 
 

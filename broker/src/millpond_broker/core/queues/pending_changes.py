@@ -11,9 +11,10 @@ The lease table and its parts write to the steps directly. All other modules use
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
+from itertools import chain, starmap
 from typing import Final, Literal, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
@@ -294,6 +295,23 @@ class PendingChanges:
         if reason not in dead and len(dead) >= REASONS_MAX:
             reason = OTHER_REASONS
         dead[reason] = dead.get(reason, 0) + records.end - records.start
+
+    def forget_reasons(self, kept: Container[str]) -> None:
+        """Count all dead letters whose reasons are not `kept` together, and drop the reasons of cancelled
+        records (rule E1).
+        """
+        counts = Counter(self.progress.dead)
+        for step in self.unstored_steps():
+            counts.update(step.dead)
+        dead = self.pending.dead
+        for reason, count in counts.items():
+            if reason not in kept:
+                dead[reason] = dead.get(reason, 0) - count
+                dead[OTHER_REASONS] = dead.get(OTHER_REASONS, 0) + count
+        for offset in chain.from_iterable(starmap(range, self.cancelled)):
+            entry = self.latest_redelivery(offset)
+            if entry is not None and entry.reason:
+                self.replace_redelivery(offset, entry._replace(reason=""))
 
     def latest_redelivery(self, offset: int) -> Redelivery | None:
         """The latest `Redelivery` of a record, stored or not; None if it has none."""

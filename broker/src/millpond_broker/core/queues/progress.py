@@ -165,7 +165,7 @@ class Change(NamedTuple):
     expired: int = 0
     """How many of the settled records were past their time to live."""
     dead: Sequence[tuple[str, int]] = ()
-    """How many became dead letters, by reason."""
+    """How many became dead letters, by reason. An erasure takes a reason away with a negative count."""
     is_closed: bool = False
     """Whether the group gets only reopened records of this partition from now on."""
     claims: Sequence[int] = ()
@@ -284,9 +284,11 @@ class Progress:
     def _count_dead_letters(self, reason: str, count: int) -> None:
         """Count dead letters by reason. Reasons beyond the first REASONS_MAX are counted together."""
         reason = reason[:REASON_CHARACTERS_MAX]
-        if reason not in self.dead and len(self.dead) >= REASONS_MAX:
+        if reason not in self.dead and (len(self.dead) >= REASONS_MAX or count < 0):
             reason = OTHER_REASONS
         self.dead[reason] = self.dead.get(reason, 0) + count
+        if not self.dead[reason]:
+            del self.dead[reason]
 
     def _lower_head(self, offset: int) -> None:
         """Move `head` back to an offset. The records that it uncovers stay settled, in `passed`."""

@@ -20,17 +20,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.records.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, seal
-from millpond.wire.records.compacted import delete_at_ms, is_lost, keys_of, marked_as_lost, rewritten
+from millpond.wire.records.compacted import (
+    NO_RECORDS,
+    decode_kept_records,
+    delete_at_ms,
+    is_lost,
+    keys_of,
+    marked_as_lost,
+    rewritten,
+)
 from millpond.wire.records.header import HEADER_BYTES, KEYED_ID_MIN, RECORDS_MAX, Attributes, BatchHeader
 from millpond.wire.records.record import NO_HEADERS
 from millpond_broker.core.storage.key_map import KeyMap
-
-T = TypeVar("T")
 
 JOINED_BYTES_MAX: Final = 256 << 10
 """The size up to which small batches are joined, as large as those of a busy producer. Each batch takes 73
@@ -164,7 +170,7 @@ class Compaction:
             if keeps_all_records and not is_worth_joining:
                 yield from self._pass_unchanged(batch)
                 return
-            records = _decode_kept_records(batch, remainder.kept)
+            records = decode_kept_records(batch, remainder.kept)
         except (CorruptBatch, UnsupportedFormat):  # the producer sent it so; readers get the error
             yield from self._pass_unchanged(batch)
             return
@@ -200,7 +206,7 @@ class Compaction:
             return batch
         if header.base_offset in self._aborted:
             self.records_removed += header.record_count
-            return _rewritten(header, _NOTHING, None)
+            return _rewritten(header, NO_RECORDS, None)
         header = header._replace(attributes=header.attributes & ~Attributes.TRANSACTIONAL)
         return seal(header, memoryview(batch.data)[HEADER_BYTES:])
 
@@ -259,7 +265,7 @@ class Compaction:
         """Yield a batch that was left out, without records."""
         yield from self._fill_gap_before(batch.header)
         if batch.header.record_count:
-            batch = _rewritten(batch.header, _NOTHING, None)
+            batch = _rewritten(batch.header, NO_RECORDS, None)
         yield self._note_written(batch)
 
     def _pass_unchanged(self, batch: Batch) -> Iterator[Batch]:
@@ -271,7 +277,7 @@ class Compaction:
         """Yield an empty batch to fill a gap before `following`, if the gap is below `settled_below`."""
         if self._end < following.base_offset <= self._rules.settled_below:
             header = _header_covering(following, self._end, following.base_offset)
-            yield self._note_written(_rewritten(header, _NOTHING, None))
+            yield self._note_written(_rewritten(header, NO_RECORDS, None))
 
     def _join(self, batch: Batch, records: DecodedBatch, delete_at: int | None) -> Iterator[Batch]:
         """Add what is left of a batch to those that are being joined. If it does not fit, yield the earlier
@@ -325,15 +331,12 @@ class Compaction:
         yield _rewritten(covering, _join_columns(parts), delete_at)
 
 
-_NOTHING: Final = DecodedBatch([], None, None, [], [])
-
-
 def part_of(batch: Batch, start: int, end: int) -> Batch:
     """Return the part of a joined batch from `start` to `end`. Raises as `decode_batch`."""
     if is_lost(batch.header):
         return marked_as_lost(batch_without_records(start, end, batch.header.leader_epoch))
     offsets = decode_batch(batch).offsets
-    records = _decode_kept_records(
+    records = decode_kept_records(
         batch, [index for index, offset in enumerate(offsets) if start <= offset < end]
     )
     delete_at = None
@@ -345,7 +348,7 @@ def part_of(batch: Batch, start: int, end: int) -> Batch:
 def batch_without_records(start: int, end: int, leader_epoch: int) -> Batch:
     """Return an empty batch from `start` to `end`."""
     blank = BatchHeader._make([0] * len(BatchHeader._fields))._replace(leader_epoch=leader_epoch)
-    return _rewritten(_header_covering(blank, start, end), _NOTHING, None)
+    return _rewritten(_header_covering(blank, start, end), NO_RECORDS, None)
 
 
 def _rewritten(header: BatchHeader, records: DecodedBatch, delete_at: int | None) -> Batch:
@@ -364,33 +367,10 @@ def _header_covering(header: BatchHeader, start: int, end: int) -> BatchHeader:
     )
 
 
-def _decode_kept_records(batch: Batch, kept: Sequence[int] | None) -> DecodedBatch:
-    decoded = decode_batch(batch)
-    if kept is None:
-        return decoded
-    keys = None
-    if decoded.keys is not None:
-        keys = _select_rows(decoded.keys, kept)
-    headers = None
-    if decoded.headers is not None:
-        headers = _select_rows(decoded.headers, kept)
-    return DecodedBatch(
-        _select_rows(decoded.values, kept),
-        keys,
-        headers,
-        _select_rows(decoded.timestamps, kept),
-        _select_rows(decoded.offsets, kept),
-    )
-
-
-def _select_rows(column: Sequence[T], kept: Sequence[int]) -> list[T]:
-    return [column[index] for index in kept]
-
-
 def _join_columns(parts: Sequence[DecodedBatch]) -> DecodedBatch:
     """Join the columns of several batches."""
     if not parts:
-        return _NOTHING
+        return NO_RECORDS
     if len(parts) == 1:
         return parts[0]
     # If any batch has keys or headers, those without get a default for each record.

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.ranges import OffsetSet, Range
-from millpond.wire.records.batch import Batch, DecodedBatch, seal
-from millpond.wire.records.compacted import is_lost, rewritten
+from millpond.wire.records.batch import Batch, seal
+from millpond.wire.records.compacted import NO_RECORDS, is_lost, rewritten
 from millpond.wire.records.compression import Codec
 from millpond.wire.records.header import HEADER_BYTES, KEYED_ID_MIN, NO_PRODUCER_ID, Attributes, BatchHeader
 
@@ -43,7 +43,6 @@ _ID_STEP: Final = 1 << 32
 _ABORTED = 0
 _COMMITTED = 1
 """The base sequence of a marker holds the outcome. It is not part of the producer's sequence."""
-_NOTHING: Final = DecodedBatch([], None, None, [], [])
 _NO_BATCH: Final = BatchHeader(0, 0, -1, 0, 0, 0, 0, 0, 0, NO_PRODUCER_ID, -1, -1, 0)
 
 
@@ -92,7 +91,7 @@ def concealed(header: BatchHeader) -> bytes | memoryview:
 
 def _empty_control_batch(header: BatchHeader, attributes: int) -> Batch:
     """Return a control batch without records that covers the offsets of this header."""
-    empty = rewritten(header, _NOTHING, Codec.NONE)
+    empty = rewritten(header, NO_RECORDS, Codec.NONE)
     header = empty.header._replace(attributes=empty.header.attributes | Attributes.CONTROL | attributes)
     return seal(header, memoryview(empty.data)[HEADER_BYTES:])
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.storage.checkpoint import Compacted
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
@@ -79,6 +80,22 @@ class LogCompaction(LogDurability):
         self.check_writable()
         return self._planner.plan_removal(unwanted, unique)
 
+    def plan_erasure(
+        self, erasing: Erasing, unique: str, *, found_in: int | None = None, is_dry: bool = False
+    ) -> CleaningJob | None:
+        """Return a job that erases records (rule E3), or None while segments are being replaced.
+
+        The first job leaves the last segment open, and only searches it. If it finds records there, pass that
+        segment's base offset as `found_in`, for a job that rewrites it. Raises as `plan_cleaning`.
+        """
+        self.check_writable()
+        self.note_written()
+        if self.is_replacing:
+            return None
+        if found_in == self._segments.last.base_offset:
+            self._seal_last_segment()
+        return self._planner.plan_erasure(erasing, found_in or 0, unique, is_dry=is_dry)
+
     def owes_erasure(self, now_ms: int) -> bool:
         """Whether replaced values have to be erased in time, and a sweep for that is due or unfinished (see
         `cleaning_planner`). Raises as `plan_cleaning`.
@@ -101,7 +118,8 @@ class LogCompaction(LogDurability):
 
         Raises StorageFailed, StorageFull; if it was interrupted, `reopen` completes it.
         """
-        self._record_compaction(job)
+        if job.erasing is None:  # an erasure leaves no gaps, and compares no keys
+            self._record_compaction(job)
         try:
             with self.safely():
                 new = segment_path(job.output, cleaned.base_offset)

@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import BrokerView
 from millpond._transport.connection.connection import Connection
 from millpond.v1 import events_pb2 as pb
-from millpond.wire.cluster_events import ClusterEvent, PartitionChange
+from millpond.wire.cluster_events import ClusterEvent, Erased, PartitionChange
 from millpond.wire.errors import MillpondError
 
 EVENTS: Final = pb.DESCRIPTOR.services_by_name["EventService"]
@@ -96,6 +97,7 @@ def _event(event: pb.ClusterEvent, time_ms: int) -> ClusterEvent:
         partitions=tuple(map(_partition_change, event.partitions)),
         partition_count=event.partition_count,
         addresses=tuple(event.addresses),
+        erased=Erased(*attrgetter(*Erased._fields)(event.erased)) if event.HasField("erased") else None,
     )
 
 

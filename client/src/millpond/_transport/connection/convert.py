@@ -141,6 +141,7 @@ def topic_of(topic: metadata_pb2.Topic) -> TopicView:
         topic.replicas,
         topic.min_insync,
         types.MappingProxyType(_user_facing_config(topic.config)),
+        topic.last_erasure,
     )
 
 

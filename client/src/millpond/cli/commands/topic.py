@@ -1,7 +1,8 @@
-"""`millpond topic`: create, list, describe, alter, move, trim and delete topics."""
+"""`millpond topic`: create, list, describe, alter, move, trim, erase from and delete topics."""
 
 from __future__ import annotations
 
+import os
 import sys
 from datetime import UTC, datetime
 from functools import partial
@@ -13,6 +14,7 @@ from millpond._core.admin.rebalance import Move
 from millpond._core.mistaken_times import is_future
 from millpond.cli import leftovers, readers
 from millpond.cli.app import CommandGroup
+from millpond.cli.erasing import ERASE_SECONDS, ErasureProgress, erase_options, print_erasure
 from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import MoveBar
@@ -35,7 +37,7 @@ class TopicGroup(CommandGroup):
 
 @click.group("topic", cls=TopicGroup)
 def command() -> None:
-    """Create, list, describe, alter, move, compact, trim and delete topics.
+    """Create, list, describe, alter, move, compact, trim and delete topics, and erase keys.
 
     Examples:
       millpond topic create orders --partitions 6 --config retention_ms=86400000
@@ -439,6 +441,36 @@ def give_up(common: CommonOptions, name: str, partition: int) -> None:
         print_table(("FIRST-LOST", "LAST-LOST"), [(part[0], part[-1]) for part in lost])
     else:
         say(f"nothing was given up: no damaged batch has stopped {name}-{partition}")
+
+
+@command.command("erase")
+@click.argument("name")
+@click.option("--key", "keys", multiple=True, required=True, metavar="KEY", help="A key. Can be repeated.")
+@click.option("--dry-run", is_flag=True, help="Only count what would be erased.")
+@erase_options
+def erase(common: CommonOptions, name: str, *, keys: tuple[str, ...], dry_run: bool) -> None:
+    """Permanently erase the records of keys from the topic NAME, on every broker's disk.
+
+    This covers priorities, dead letters, scheduled messages and failure reasons. Unfinished messages are
+    dropped, and later records are kept. If anything may remain, such as on a broker that is down, the command
+    says so and fails. It can be interrupted and repeated.
+
+    Examples:
+      millpond topic erase events --key ann --dry-run
+      millpond topic erase events --key ann --key bob
+    """
+
+    async def work(client: Client) -> None:
+        erasure = await client.admin.erase(
+            name,
+            keys=map(os.fsencode, keys),
+            dry_run=dry_run,
+            progress=ErasureProgress(),
+            timeout=ERASE_SECONDS if common.timeout is None else common.timeout,
+        )
+        print_erasure(common, erasure, dry_run=dry_run)
+
+    with_client(common, work)
 
 
 @command.command("trim", epilog=TIMES)

@@ -72,3 +72,14 @@ class OffsetOutOfRange(MillpondError, code=ErrorCode.OFFSET_OUT_OF_RANGE, status
 
     def __str__(self) -> str:
         return super().__str__() + (f". {self.remedy}" if self.remedy else "")
+
+
+class ErasureIncomplete(MillpondError, code=ErrorCode.ERASURE_INCOMPLETE, status="ABORTED"):
+    """An erase has begun, but some files may still hold the data.
+
+    `remaining` says where, and what an operator has to do.
+    """
+
+    remaining: str
+    outcome: Outcome = Outcome.UNKNOWN
+    message = "the erase is not complete: {remaining}"

@@ -10,13 +10,14 @@ deltas from that base, so readers get the right timestamps without knowing of th
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from millpond.wire.records.batch import (
     BODY_SIZE,
     TIMESTAMP_MAX_MS,
     Batch,
     DecodedBatch,
+    decode_batch,
     offsets_of,
     seal,
     unpacked_body,
@@ -25,8 +26,11 @@ from millpond.wire.records.columns import Columns, decode_keys, encode_columns
 from millpond.wire.records.compression import Codec, compress
 from millpond.wire.records.header import HEADER_BYTES, LENGTH_END, MAGIC_COLUMNS, Attributes, BatchHeader
 
+T = TypeVar("T")
+
 NO_TIME_MS: Final = -TIMESTAMP_MAX_MS
 """The `max_timestamp` of a batch without records, so that a search by time skips it."""
+NO_RECORDS: Final = DecodedBatch([], None, None, [], [])
 
 
 class BatchKeys(NamedTuple):
@@ -44,6 +48,30 @@ def keys_of(batch: Batch) -> BatchKeys:
     header = batch.header
     keys, valueless, deltas = decode_keys(header.attributes, header.record_count, unpacked_body(batch))
     return BatchKeys(keys, valueless, offsets_of(header, deltas))
+
+
+def decode_kept_records(batch: Batch, kept: Sequence[int] | None) -> DecodedBatch:
+    """Decode the records with these indexes, or all for None. Raises as `decode_batch`."""
+    decoded = decode_batch(batch)
+    if kept is None:
+        return decoded
+    keys = None
+    if decoded.keys is not None:
+        keys = _select_rows(decoded.keys, kept)
+    headers = None
+    if decoded.headers is not None:
+        headers = _select_rows(decoded.headers, kept)
+    return DecodedBatch(
+        _select_rows(decoded.values, kept),
+        keys,
+        headers,
+        _select_rows(decoded.timestamps, kept),
+        _select_rows(decoded.offsets, kept),
+    )
+
+
+def _select_rows(column: Sequence[T], kept: Sequence[int]) -> list[T]:
+    return [column[index] for index in kept]
 
 
 def delete_at_ms(header: BatchHeader) -> int | None:

@@ -1,0 +1,1 @@
+"""Erases the records of keys: `preparing` serves the calls before an erasure, and `eraser` carries it out."""

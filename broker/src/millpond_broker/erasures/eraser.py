@@ -1,0 +1,224 @@
+"""Carries out the erasures in the metadata on this broker's disk, and confirms them (rules E3 to E5).
+
+Its progress is only in memory. After a restart, the logs are searched again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond_broker.coordinators.host import MachineHost
+from millpond_broker.core.backoff import Backoff
+from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedLog, RecordErasureTrims
+from millpond_broker.core.metadata.erasures import SET_ASIDE_MAX
+from millpond_broker.core.metadata.image import Erasure
+from millpond_broker.metadata.mapper import escaped
+from millpond_broker.metadata.proposer import Metadata
+from millpond_broker.observe.logs import event
+from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.storage.cleaning import CleanedSegment
+from millpond_broker.storage.log import Log
+
+_log: Final = logging.getLogger(__name__)
+
+ROUND_BACKOFF: Final = Backoff.doubling(0.05, 5.0)
+"""The pause after a round that has left work. Any change of the metadata ends it."""
+TRIM_SECONDS_MAX: Final = 2.0
+"""How long one round waits for the followers of a coordinator to trim their logs."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    """What this broker has done for one erasure."""
+
+    cleaned: set[Key] = field(default_factory=set)
+    records: Counter[Key] = field(default_factory=Counter)
+    rewritten_bytes: int = 0
+    trim_ends: dict[MachineHost, int] = field(default_factory=dict)
+    """The log starts that the coordinators here were asked to reach."""
+
+
+class Eraser:
+    """Erases from the replicas on this broker. `run` is its task."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        partitions: ReplicaManager,
+        hosts: Callable[[], Iterable[MachineHost]],
+        broker_id: int,
+    ) -> None:
+        """`hosts` returns those that serve here, of the coordinators whose logs hold users' data."""
+        self._metadata = metadata
+        self._partitions = partitions
+        self._hosts = hosts
+        self._broker_id = broker_id
+        self._progress: dict[int, _Progress] = {}
+        self._obstacles: dict[Key, str] = {}
+        """Why the latest attempt at a log has not succeeded."""
+
+    async def run(self) -> None:
+        """Erase until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            # Other brokers wait for the trims, so those do not wait for a long pass here.
+            tasks.create_task(self._repeat(self._trim), name="trims for erasures")
+            tasks.create_task(self._repeat(self._erase), name="erasures")
+
+    async def begin(self, command: BeginErasure) -> int:
+        """Store an erasure, and return its number. Raises as `Metadata.propose`."""
+        number = await self._metadata.propose(command)
+        assert isinstance(number, int), "the result is the command's index"
+        return number
+
+    def remaining(self, erasure: Erasure) -> list[str]:
+        """Describe what this broker still has to do for an erasure."""
+        if self._broker_id not in erasure.waiting:
+            return []
+        found = [
+            f"{it.partition.name.topic}-{it.partition.name.partition} waits for an open transaction"
+            for it in self._hosts()
+            if it.partition.key in erasure.untrimmed and it.partition.stable_end < it.partition.high_watermark
+        ]
+        for partition in self._uncleaned(erasure):
+            name = f"{partition.name.topic}-{partition.name.partition}"
+            found.append(
+                f"{name}: {self._obstacles.get(partition.key, 'it is being searched and rewritten')}"
+            )
+        return found
+
+    async def _repeat(self, one_round: Callable[[list[Erasure]], Awaitable[None]]) -> None:
+        """Run rounds for as long as there are erasures that this broker has not confirmed."""
+        changed = asyncio.Event()
+        unsubscribe = self._metadata.subscribe(lambda _image: changed.set())
+        rounds = 0
+        try:
+            while True:
+                changed.clear()
+                image = self._metadata.image
+                erasures = [it for it in image.erasures if self._broker_id in it.waiting]
+                self._progress = {it.number: self._progress.get(it.number, _Progress()) for it in erasures}
+                if erasures and self._metadata.has_caught_up:
+                    try:
+                        await one_round(erasures)
+                    except (MillpondError, OSError) as error:  # the next round tries again
+                        event(_log, logging.INFO, "erasure_delayed", error=str(error))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(ROUND_BACKOFF.pause_s(rounds) if erasures else None):
+                        await changed.wait()
+                rounds = 0 if changed.is_set() else rounds + 1
+        finally:
+            unsubscribe()
+
+    def _progress_of(self, erasure: Erasure) -> _Progress:
+        return self._progress.setdefault(erasure.number, _Progress())
+
+    # --- coordinators (rule E5) -------------------------------------------------------------------------
+
+    async def _trim(self, erasures: list[Erasure]) -> None:
+        """Have the coordinators here trim their logs, and record the trims that all in-sync replicas have."""
+        for erasure in erasures:
+            ends = self._progress_of(erasure).trim_ends
+            topic_ids = {log.topic_id for log in erasure.logs}
+            for host in self._hosts():
+                # After an election in doubt, a recorded trim may have to be made again.
+                lacks_trim = not _is_trimmed(host.partition.leading()[0], erasure, host.partition.key)
+                if host not in ends and (host.partition.key in erasure.untrimmed or lacks_trim):
+                    ends[host] = host.trim_obsolete(topic_ids)
+        for erasure in erasures:
+            ends = self._progress_of(erasure).trim_ends
+            due = [host for host in ends if host.partition.key in erasure.untrimmed]
+            trims = await asyncio.gather(*(_finished_trim(host, ends[host]) for host in due))
+            if any(trims):
+                await self._metadata.propose(RecordErasureTrims(erasure.number, tuple(filter(None, trims))))
+
+    # --- logs (rules E3 and E4) -------------------------------------------------------------------------
+
+    def _uncleaned(self, erasure: Erasure) -> list[Partition]:
+        keys = {(log.topic_id, log.partition) for log in (*erasure.logs, *erasure.trims)}
+        keys -= self._progress_of(erasure).cleaned
+        return [partition for partition in self._partitions if partition.key in keys]
+
+    async def _erase(self, erasures: list[Erasure]) -> None:
+        """Make one pass over each log, for all its erasures together. Then confirm the finished ones."""
+        self._obstacles = {
+            it.key: self._obstacles[it.key] for it in self._partitions if it.key in self._obstacles
+        }
+        uncleaned: dict[Partition, list[Erasure]] = {}
+        for erasure in erasures:
+            for partition in self._uncleaned(erasure):
+                uncleaned.setdefault(partition, []).append(erasure)
+        for partition, waiting in uncleaned.items():
+            self._obstacles.pop(partition.key, None)
+            try:
+                await self._clean(partition, waiting)
+            except MillpondError as error:
+                self._obstacles[partition.key] = (
+                    error.reason if isinstance(error, BrokerNotReady) else str(error)
+                )
+        for erasure in erasures:
+            if not erasure.untrimmed:
+                await self._confirm_if_finished(erasure)
+
+    async def _clean(self, partition: Partition, erasures: list[Erasure]) -> None:
+        """Remove what these erasures cover from a log. Raises BrokerNotReady if the log has to change first."""
+        log, following, erasing = partition.log, partition.following, partition.erasing
+        # A log that is not known to match its leader's may have records after an erasure's end.
+        is_following = following is not None and following.serves(following.leader_epoch)
+        if log is None or erasing is None or not (partition.leader or is_following):
+            raise BrokerNotReady(reason="this replica neither leads nor follows a leader")
+        if log.has_asides:
+            raise BrokerNotReady(reason="this replica is being copied again after damage")
+        if not all(_is_trimmed(log, erasure, partition.key) for erasure in erasures):
+            raise BrokerNotReady(reason="this replica has not been trimmed yet")
+        progress = {erasure.number: self._progress_of(erasure) for erasure in erasures}
+
+        def count(segment: CleanedSegment) -> None:
+            for number, records in segment.erased:
+                if number in progress:
+                    progress[number].records[partition.key] += records
+            self._progress_of(erasures[0]).rewritten_bytes += segment.size_bytes
+
+        await self._partitions.cleaner.erase(partition, erasing, count)
+        for each in progress.values():
+            each.cleaned.add(partition.key)
+
+    async def _confirm_if_finished(self, erasure: Erasure) -> None:
+        if self._uncleaned(erasure):
+            return
+        progress = self._progress_of(erasure)
+        copies = await self._partitions.other_copies(
+            {log.topic_id for log in (*erasure.logs, *erasure.trims)}
+        )
+        records = tuple(progress.records[log.topic_id, log.partition] for log in erasure.logs)
+        set_aside = tuple(
+            f"{escaped(str(path))} on broker {self._broker_id}" for path in copies[:SET_ASIDE_MAX]
+        )
+        await self._metadata.propose(
+            ConfirmErasure(erasure.number, self._broker_id, records, progress.rewritten_bytes, set_aside)
+        )
+
+
+def _is_trimmed(log: Log, erasure: Erasure, key: Key) -> bool:
+    """Whether a log begins after the events that its coordinator has trimmed for an erasure, if any."""
+    for trim in erasure.trims:
+        if (trim.topic_id, trim.partition) == key and log.log_start < min(trim.end, log.log_end):
+            return (log.epochs.at(log.log_start) or 0) > trim.leader_epoch  # the offsets were used again
+    return True
+
+
+async def _finished_trim(host: MachineHost, end: int) -> ErasedLog | None:
+    """Return a coordinator's trim, if all its in-sync replicas start at `end` soon."""
+    with suppress(MillpondError, TimeoutError):
+        async with asyncio.timeout(TRIM_SECONDS_MAX):
+            if host.is_leading and host.partition.bounds().log_start >= end:
+                await host.partition.wait_until_isr_trimmed(end)
+                return ErasedLog(*host.partition.key, end, host.leader.config.leader_epoch)
+    return None

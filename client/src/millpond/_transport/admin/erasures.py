@@ -1,0 +1,180 @@
+"""The calls that prepare, begin and follow an erasure, in the order of rule E1."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from millpond._core.backoff import Deadline
+from millpond._core.cluster_view import TopicView
+from millpond._core.queue_topics import dead_letters, tiers
+from millpond._transport.admin.metadata import catch_up, wait_for_all_leaders
+from millpond._transport.connection.connection import Connection
+from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
+from millpond.v1 import erasures_pb2 as pb
+from millpond.wire.erasures import digests_of
+from millpond.wire.errors import MillpondError
+from millpond.wire.ranges import OFFSET_MAX
+from millpond.wire.records.record import TopicPartition
+from millpond.wire.schedules import SCHEDULED_TOPIC
+
+ERASURES: Final = pb.DESCRIPTOR.services_by_name["ErasureService"]
+SEARCH_SECONDS: Final = 30.0
+"""The first time limit of a request that searches a partition. It doubles with each timeout."""
+
+
+class Started(NamedTuple):
+    """An erasure that the cluster has stored, and how many scheduled messages were cancelled for it."""
+
+    topic: TopicView
+    number: int
+    scheduled: int = 0
+
+
+async def count(
+    connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline
+) -> tuple[int, int]:
+    """Return how many records and how many scheduled messages an erasure would remove."""
+    scheduled = await _cancel_scheduled(connection, topic, keys, deadline, dry_run=True)
+    requests = _key_requests(_family(connection, topic), keys)
+    counts = await _ask_leaders(connection, "Count", requests, deadline, attempt_s=deadline.timeout)
+    return sum(it.count for it in counts.values()), scheduled
+
+
+async def begin(
+    connection: Connection,
+    topic: str,
+    keys: Sequence[bytes],
+    deadline: Deadline,
+    table_ends: Mapping[int, int] | None = None,
+) -> Started:
+    """Begin an erasure. Once this returns, no leader serves its records.
+
+    `table_ends`: by partition, the offsets before which the caller has deleted the keys of a compacted topic.
+    """
+    if table_ends is None:
+        scheduled = await _cancel_scheduled(connection, topic, keys, deadline, dry_run=False)
+        topics = await _prepare(connection, topic, keys, deadline)
+    else:
+        scheduled, view = 0, await connection.topic(topic, deadline)
+        topics = {topic: [table_ends.get(it.partition, 0) for it in view.partitions]}
+    views = [await connection.topic(name, deadline) for name in topics]
+    salt = views[0].topic_id
+    named = [pb.ErasedTopic(topic_id=view.topic_id, ends=topics[view.name]) for view in views]
+    request = pb.BeginErasureRequest(topics=named, salt=salt, digests=digests_of(keys, salt))
+    response = await connection.call_any(ERASURES, "Begin", request, deadline)
+    await wait_for_all_leaders(connection, response.number, deadline)
+    return Started(views[0], response.number, scheduled)
+
+
+async def _prepare(
+    connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline
+) -> dict[str, list[int]]:
+    """Prepare a topic with its priorities, and then their dead letters. Return each partition's end."""
+
+    async def prepared(names: Iterable[str]) -> dict[TopicPartition, Any]:
+        requests = _key_requests([connection.view.topics[name] for name in names], keys)
+        answers = await _ask_leaders(connection, "Prepare", requests, deadline, skips_offline=True)
+        return {key: answers.get(key) for key in requests}
+
+    await catch_up(connection, deadline)  # a scheduled message may have created a priority's topic
+    await connection.topic(topic, deadline)
+    answers = await prepared(dict.fromkeys([topic, *tiers(topic, connection.view.topics)]))
+    await catch_up(connection, deadline)  # and a dead letter its own
+    answers |= await prepared(dead_letters(topic, connection.view.topics))
+    kept = {reason for answer in filter(None, answers.values()) for reason in answer.reasons}
+    ends: dict[str, list[int]] = {}
+    forgetting = {}
+    for key, answer in answers.items():
+        ends.setdefault(key.topic, []).append(OFFSET_MAX if answer is None else answer.end)
+        if answer is not None:
+            topic_id = (await connection.topic(key.topic, deadline)).topic_id
+            forgetting[key] = pb.ForgetReasonsRequest(
+                topic_id=topic_id, partition=key.partition, kept=sorted(kept)
+            )
+    forgotten = await _ask_leaders(connection, "ForgetReasons", forgetting, deadline, skips_offline=True)
+    for key in forgetting.keys() - forgotten.keys():
+        ends[key.topic][key.partition] = OFFSET_MAX
+    return ends
+
+
+async def _cancel_scheduled(
+    connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline, *, dry_run: bool
+) -> int:
+    topic_ids = [view.topic_id for view in _family(connection, topic)]
+    scheduled = connection.view.topics.get(SCHEDULED_TOPIC)
+    requests = {
+        TopicPartition(SCHEDULED_TOPIC, it.partition): pb.EraseScheduledRequest(
+            topic_ids=topic_ids, partition=it.partition, keys=keys, dry_run=dry_run
+        )
+        for it in (scheduled.partitions if scheduled else ())
+    }
+    return sum(
+        it.count for it in (await _ask_leaders(connection, "CancelScheduled", requests, deadline)).values()
+    )
+
+
+def _family(connection: Connection, topic: str) -> list[TopicView]:
+    known = connection.view.topics
+    return [known[name] for name in (*tiers(topic, known), *dead_letters(topic, known))]
+
+
+def _key_requests(topics: Iterable[TopicView], keys: Sequence[bytes]) -> dict[TopicPartition, pb.ErasedKeys]:
+    return {
+        TopicPartition(topic.name, it.partition): pb.ErasedKeys(
+            topic_id=topic.topic_id, partition=it.partition, keys=keys
+        )
+        for topic in topics
+        for it in topic.partitions
+    }
+
+
+async def _ask_leaders(
+    connection: Connection,
+    method: str,
+    requests: Mapping[TopicPartition, Any],
+    deadline: Deadline,
+    *,
+    attempt_s: float = SEARCH_SECONDS,
+    skips_offline: bool = False,
+) -> dict[TopicPartition, Any]:
+    """Send each request to its partition's leader. With `skips_offline`, one without a leader gets no answer."""
+    topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
+    retry = Retry(connection, deadline, topics=topics, attempt_s=attempt_s)
+    answers: dict[TopicPartition, Any] = {}
+
+    async def ask(broker: int, group: Mapping[TopicPartition, Any]) -> Answers[Any]:
+        for key, request in group.items():
+            answers[key] = await retry.call(broker, ERASURES, method, request)
+        return {}, None
+
+    def is_open(key: TopicPartition) -> bool:
+        return key not in answers and not (skips_offline and connection.view.leader(*key) is None)
+
+    while waiting := {key: request for key, request in requests.items() if is_open(key)}:
+        _, error = await ask_each_leader(connection.view, waiting, ask)
+        if error is not None:
+            await retry.pause(error)
+    return answers
+
+
+async def listed(connection: Connection, started: Started, deadline: Deadline) -> pb.ListedErasure:
+    """Return the state of an erasure. One that the cluster no longer lists has finished."""
+    request = pb.ListErasuresRequest(topic_id=started.topic.topic_id, first=started.number)
+    response = await connection.call_any(ERASURES, "List", request, deadline)
+    return next((it for it in response.erasures if it.number == started.number), pb.ListedErasure())
+
+
+async def remaining_at(connection: Connection, broker: int, erasures: Iterable[Started]) -> list[str]:
+    """Ask a broker what it still has to do. The result is empty if it does not respond."""
+
+    async def ask(started: Started) -> Sequence[str]:
+        request = pb.ListErasuresRequest(topic_id=started.topic.topic_id, first=started.number)
+        with suppress(MillpondError):
+            response = await connection.link(broker).call(ERASURES, "List", request, ATTEMPT_SECONDS)
+            return list(response.remaining)
+        return ()
+
+    return list(dict.fromkeys(line for lines in await asyncio.gather(*map(ask, erasures)) for line in lines))

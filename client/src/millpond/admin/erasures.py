@@ -1,0 +1,187 @@
+"""The `client.admin` method that erases keys from every disk, and its result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+from millpond._core.backoff import Deadline
+from millpond._core.queue_messages import checked_keys
+from millpond._core.queue_topics import owner_of
+from millpond._transport.admin import erasures as calls
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.connection.connection import Connection
+from millpond.wire.as_dict import dict_of
+from millpond.wire.durations import Duration
+from millpond.wire.erasures import KEY_BYTES_MAX, KEYS_MAX
+from millpond.wire.errors import ErasureIncomplete, InvalidConfig, InvalidRequest
+from millpond.wire.jobs import is_queue_of_app, is_state_of_app
+
+ERASURE_SECONDS_MAX: Final = 3600.0
+"""The default timeout of `erase`, which reads whole partitions."""
+POLL_SECONDS: Final = 0.2
+BROKER_DOWN_SECONDS: Final = 10.0
+"""How long a call still waits for the other brokers once one is down."""
+
+Begun: TypeAlias = Sequence[calls.Started]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Erasure:
+    """What an erase has removed so far, or what a dry run would remove."""
+
+    records: int = 0
+    """The number of records, including dead letters. Replicas count once."""
+    scheduled: int = 0
+    """The number of scheduled messages."""
+    rewritten_bytes: int = 0
+    """The size of the segments that were written again, on all brokers together."""
+    remaining: tuple[str, ...] = ()
+    """What is left to do, with one line for each broker. Empty once the erase is complete."""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return dict_of(self)
+
+
+class ErasureAdmin:
+    """The method that erases the records of keys."""
+
+    _connection: Connection
+
+    async def erase(
+        self,
+        topic: str,
+        *,
+        keys: Iterable[bytes],
+        dry_run: bool = False,
+        progress: Callable[[Erasure], object] | None = None,
+        timeout: Duration = ERASURE_SECONDS_MAX,
+    ) -> Erasure:
+        """Erase all records with these keys from a topic, and from every broker's disk.
+
+        This covers the topic's priorities, dead letters, scheduled messages and failure reasons. Unfinished
+        messages are dropped. Other records keep their offsets, and the keys' later records are kept. In a
+        compacted topic, each key gets a tombstone. An interrupted call can be repeated.
+
+        Args:
+            topic: The name of an existing topic.
+            keys: The keys. One call for many keys takes little longer than a call for one.
+            dry_run: Count the records without changing anything.
+            progress: A function that is called regularly with the state of the erase.
+            timeout: Seconds to wait. Brokers read whole partitions, so this can take a long time.
+
+        Returns:
+            What was erased, or would be in a dry run.
+
+        Raises:
+            ErasureIncomplete: A broker is down, the timeout has passed, or files that were set aside may hold
+                the records. Readers no longer get the records, and the brokers finish by themselves.
+            InvalidRequest: The topic belongs to another topic or to an app, or a partition of a queue or a
+                table has no leader.
+            UnknownTopic: The topic does not exist.
+        """
+        distinct = checked_keys(keys)
+        if not distinct:
+            raise InvalidConfig(key="keys", reason="needs at least one key")
+        deadline = self._connection.deadline(timeout)
+        await self._check_erasable(topic, timeout)
+        if not dry_run:
+            return await self._finish_erasures(
+                [await self._begin_erasure(topic, distinct, deadline)], deadline, progress
+            )
+        return await self._count_erasure(topic, distinct, deadline)
+
+    async def _check_erasable(self, topic: str, timeout: Duration) -> None:
+        # A cluster that cannot be reached at all gets the client's usual timeout.
+        deadline = min(self._connection.deadline(None), self._connection.deadline(timeout))
+        await catch_up(self._connection, deadline)
+        await self._connection.topic(topic, deadline)
+        owner = owner_of(topic, self._connection.view.topics)
+        if is_queue_of_app(owner) or is_state_of_app(owner):
+            raise InvalidRequest(
+                reason=f"{topic!r} belongs to an app; erase its jobs with: millpond tasks erase"
+            )
+        if owner != topic:
+            raise InvalidRequest(reason=f"{topic!r} is a part of {owner!r}; erase the keys from that topic")
+
+    async def _count_erasure(self, topic: str, keys: Collection[bytes], deadline: Deadline) -> Erasure:
+        counts = [await calls.count(self._connection, topic, part, deadline) for part in _parts_of(keys)]
+        return Erasure(records=sum(it for it, _ in counts), scheduled=sum(it for _, it in counts))
+
+    async def _begin_erasure(
+        self,
+        topic: str,
+        keys: Collection[bytes],
+        deadline: Deadline,
+        *,
+        table_ends: Mapping[int, int] | None = None,
+    ) -> Begun:
+        """Begin to erase keys from a topic. See `calls.begin`."""
+        await catch_up(self._connection, deadline)
+        await self._connection.topic(topic, deadline)
+        return [
+            await calls.begin(self._connection, topic, part, deadline, table_ends) for part in _parts_of(keys)
+        ]
+
+    async def _finish_erasures(
+        self, begun: Iterable[Begun], deadline: Deadline, progress: Callable[[Erasure], object] | None
+    ) -> Erasure:
+        """Wait until all brokers have confirmed these erasures. Raises ErasureIncomplete."""
+        connection = self._connection
+        erasures = [started for part in begun for started in part]
+        has_seen_down = False
+        while True:
+            # These requests have the client's timeout, so that the last one can still say what remains.
+            found = [await calls.listed(connection, it, connection.deadline(None)) for it in erasures]
+            waiting = sorted({broker for it in found for broker in it.waiting})
+            down = [
+                it
+                for it in waiting
+                if it not in connection.view.brokers or connection.view.brokers[it].state == "fenced"
+            ]
+            state = Erasure(
+                records=sum(it.records for it in found),
+                scheduled=sum(it.scheduled for it in erasures),
+                rewritten_bytes=sum(it.rewritten_bytes for it in found),
+                remaining=tuple(
+                    [await self._remaining_at(it, erasures, is_down=it in down) for it in waiting]
+                ),
+            )
+            if progress is not None:
+                progress(state)
+            if down and not has_seen_down:
+                has_seen_down, deadline = True, min(deadline, connection.deadline(BROKER_DOWN_SECONDS))
+            if waiting == down or connection.left_s(deadline) <= 0:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        left = [*state.remaining, *(["the cluster finishes by itself"] if waiting else [])]
+        if files := sorted({path for it in found for path in it.set_aside}):
+            left.append(f"these files may hold the records, and others' only copies: {', '.join(files)}")
+        if left:
+            raise ErasureIncomplete(remaining="; ".join(left))
+        return state
+
+    async def _remaining_at(self, broker: int, erasures: Begun, *, is_down: bool) -> str:
+        if is_down:
+            return f"broker {broker} is down, and erases when it is back"
+        first, *others = await calls.remaining_at(self._connection, broker, erasures) or [
+            "it has not confirmed"
+        ]
+        return f"broker {broker}: {first}" + (f" (and {len(others)} more logs)" if others else "")
+
+
+def _parts_of(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Divide keys into the parts that one erasure can have."""
+    part: list[bytes] = []
+    size_bytes = 0
+    for key in sorted(keys):
+        if part and (len(part) == KEYS_MAX or size_bytes + len(key) > KEY_BYTES_MAX):
+            yield part
+            part, size_bytes = [], 0
+        part.append(key)
+        size_bytes += len(key)
+    if part:
+        yield part
