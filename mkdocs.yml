@@ -230,6 +230,7 @@ nav:
           - internals/protocol/queues.md
           - internals/protocol/schedules.md
           - internals/protocol/jobs.md
+          - internals/protocol/erasures.md
           - internals/protocol/schemas.md
           - internals/protocol/connections.md
           - internals/protocol/standby.md

@@ -18,6 +18,7 @@ SIMULATIONS = {
     "mixed": ("mixed.command", "brokers and the SDK with all features together"),
     "cluster": ("cluster.command", "replication, groups and queues, judged on the wire"),
     "log-loss": ("log_loss", "a broker whose logs lose their ends, also those of coordinators"),
+    "erasures": ("erasures", "erases of keys among kills, damage, moves, compactions and transactions"),
     "keys": ("keys", "an operator who holds, purges and replays the keys of an ordered queue"),
     "large": ("large", "100 brokers through kills and restarts, and what each step costs"),
     "raft": ("raft.command", "the voters of the metadata"),

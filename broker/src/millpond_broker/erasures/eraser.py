@@ -168,7 +168,7 @@ class Eraser:
                 await self._confirm_if_finished(erasure)
 
     async def _clean(self, partition: Partition, erasures: list[Erasure]) -> None:
-        """Remove what these erasures cover from a log. Raises BrokerNotReady if the log has to change first."""
+        """Remove what these erasures cover from a log. Raises BrokerNotReady if it has to change first."""
         log, following, erasing = partition.log, partition.following, partition.erasing
         # A log that is not known to match its leader's may have records after an erasure's end.
         is_following = following is not None and following.serves(following.leader_epoch)

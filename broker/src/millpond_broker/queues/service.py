@@ -286,7 +286,7 @@ class WorkQueues:
         )
 
     async def forget_reasons(self, queue: Queue, kept: Collection[str]) -> None:
-        """Store a queue's state without the reasons of erased messages. See `PendingChanges.forget_reasons`."""
+        """Store a queue without the reasons of erased messages. See `PendingChanges.forget_reasons`."""
         stored = (await self._dispatchers.view(*queue)).changes
         if stored.has_changes or stored.cancelled or stored.progress.dead.keys() - {*kept, OTHER_REASONS}:
             async with ReceiptCall(self._dispatchers.of(*queue)) as call:

@@ -217,7 +217,7 @@ class LogWork:
         return await self._disk.run(read)
 
     async def existing_paths(self) -> list[Path]:
-        """Return the directories of all logs on the disk, and the files that were set aside. Raises OSError."""
+        """Return the directories of all logs here, and the files that were set aside. Raises OSError."""
         files, directory = self._files, self._directory
 
         def read() -> list[Path]:

@@ -87,7 +87,7 @@ class Erasing:
         return _covered_records(covering, keys or (), offsets)
 
     def filtered(self, batch: Batch, log_start: int) -> Batch:
-        """Return a batch without its erased records: the same object if it has none. Raises as `erased_in`."""
+        """Return a batch without its erased records, or itself if it has none. Raises as `erased_in`."""
         erased = self.erased_in(batch, log_start)
         return without_records(batch, erased) if erased else batch
 

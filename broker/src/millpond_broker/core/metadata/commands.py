@@ -665,7 +665,7 @@ class ErasedEnds:
 
 @dataclass(frozen=True, slots=True)
 class BeginErasure:
-    """Stores an erasure, and begins a new leader epoch in its partitions (rule E1). Its result is its number."""
+    """Stores an erasure, and begins a leader epoch in its partitions (rule E1). Its result is its number."""
 
     topics: tuple[ErasedEnds, ...]
     salt: bytes

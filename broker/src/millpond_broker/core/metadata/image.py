@@ -385,7 +385,7 @@ class Erasure:
 
 
 class Change(NamedTuple):
-    """What one command changed. `before` and `after` have only the version, controller, members and erasures."""
+    """What a command changed. `before` and `after` have only a version, controller, members and erasures."""
 
     command: Command | Undecodable
     before: MetadataImage

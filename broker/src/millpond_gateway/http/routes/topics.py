@@ -8,10 +8,12 @@ from typing import Annotated
 import msgspec
 
 from millpond.admin import ClusterStatus, TopicDescription, TopicSetting
-from millpond.errors import Unauthenticated
+from millpond.admin.erasures import ERASURE_SECONDS_MAX, Erasure
+from millpond.errors import InvalidRequest, Unauthenticated
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.operations import HttpCall, Operation, Partition, TopicName
+from millpond_gateway.http.operations import HttpCall, Operation, Partition, Seconds, TopicName
 from millpond_gateway.http.pages import Next, Page, page_of
+from millpond_gateway.http.values import Text, bytes_of
 
 Setting = str | int | float | bool | None
 
@@ -38,6 +40,14 @@ class TopicChange(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     config: dict[str, Setting] = {}
     unset: list[str] = []
     reorder_keys: bool = False
+
+
+class ErasedKeys(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The keys to erase. With `dry_run`, their records are only counted."""
+
+    keys: list[Text]
+    dry_run: bool = False
+    timeout: Annotated[Seconds, msgspec.Meta(description="Seconds to wait for all brokers.")] = ERASURE_SECONDS_MAX
 
 
 class Topics(msgspec.Struct, kw_only=True):
@@ -101,6 +111,20 @@ async def delete_topic(gateway: Gateway, call: HttpCall) -> None:
     await (await gateway.cluster.client()).admin.delete_topic(call.path.topic)
 
 
+async def erase_keys(gateway: Gateway, call: HttpCall) -> Erasure:
+    """Erase the records of keys from a topic, on every broker's disk.
+
+    This covers priorities, dead letters, scheduled messages and failure reasons. If anything may remain, the
+    error is ERASURE_INCOMPLETE, and the brokers continue by themselves.
+    """
+    wanted: ErasedKeys = call.body
+    keys = [key for text in wanted.keys if (key := bytes_of(text, "keys")) is not None]
+    if len(keys) < len(wanted.keys):
+        raise InvalidRequest(reason="keys: records without a key cannot be erased")
+    admin = (await gateway.cluster.client()).admin
+    return await admin.erase(call.path.topic, keys=keys, dry_run=wanted.dry_run, timeout=wanted.timeout)
+
+
 async def topic_settings(gateway: Gateway, _call: HttpCall) -> TopicSettings:
     """Describe the settings that topics can have, with their defaults."""
     return TopicSettings(settings=await (await gateway.admin()).topic_settings())
@@ -128,6 +152,7 @@ OPERATIONS = (
         method="PATCH", path="/v1/topics/{topic}", run=alter_topic, body=TopicChange, answer=TopicDescription
     ),
     Operation(method="DELETE", path="/v1/topics/{topic}", run=delete_topic, status=204),
+    Operation(method="POST", path="/v1/topics/{topic}/erase", run=erase_keys, body=ErasedKeys, answer=Erasure),
     Operation(method="GET", path="/v1/topic-settings", run=topic_settings, answer=TopicSettings),
     Operation(method="GET", path="/v1/cluster", run=cluster, answer=ClusterStatus),
     Operation(method="GET", path="/readyz", run=ready, answer=Ready),

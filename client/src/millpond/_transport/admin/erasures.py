@@ -140,7 +140,7 @@ async def _ask_leaders(
     attempt_s: float = SEARCH_SECONDS,
     skips_offline: bool = False,
 ) -> dict[TopicPartition, Any]:
-    """Send each request to its partition's leader. With `skips_offline`, one without a leader gets no answer."""
+    """Send each request to its partition's leader. With `skips_offline`, one that has none is left out."""
     topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
     retry = Retry(connection, deadline, topics=topics, attempt_s=attempt_s)
     answers: dict[TopicPartition, Any] = {}

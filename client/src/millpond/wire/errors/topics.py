@@ -74,7 +74,7 @@ class OffsetOutOfRange(MillpondError, code=ErrorCode.OFFSET_OUT_OF_RANGE, status
         return super().__str__() + (f". {self.remedy}" if self.remedy else "")
 
 
-class ErasureIncomplete(MillpondError, code=ErrorCode.ERASURE_INCOMPLETE, status="ABORTED"):
+class ErasureIncomplete(MillpondError, code=ErrorCode.ERASURE_INCOMPLETE, status="FAILED_PRECONDITION"):
     """An erase has begun, but some files may still hold the data.
 
     `remaining` says where, and what an operator has to do.

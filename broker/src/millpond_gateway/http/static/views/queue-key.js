@@ -15,6 +15,22 @@ function Skip({ queue: { topic, group }, selection, allowed }) {
     run=${() => api("POST", url`/v1/queues/${topic}/resume`, { query: { group, ...selection } })} />`;
 }
 
+const ERASE_SECONDS = 3600;
+
+function Erase({ topic, selection, label }) {
+  const keys = [selection.key ?? { base64: selection.key_base64 }];
+  const erase = (dry_run, signal) => api("POST", url`/v1/topics/${topic}/erase`, { body: { keys, dry_run }, seconds: ERASE_SECONDS, signal });
+  const amount = ({ records, scheduled }) => `${plural(records, "record")} and ${plural(scheduled, "scheduled message")}`;
+  const confirm = async ({ signal }) => ({
+    title: `Erase the key “${label}”?`,
+    body: html`<p>This permanently erases ${amount(await erase(true, signal))} from ${topic}, on every broker's disk.
+      That includes finished messages and dead letters, and no other group or consumer gets them either.</p>`,
+    typed: topic,
+  });
+  return html`<${Action} label="Erase key" danger allowed=${useRights()("administer", "topic", topic)} confirm=${confirm}
+    run=${({ signal }) => erase(false, signal)} done=${(erased) => `Erased ${amount(erased)}.`} />`;
+}
+
 function Actions({ queue, selection, label, isPaused, canPause }) {
   const { topic, group } = queue;
   const allowed = useRights()("administer", "group", group);
@@ -24,7 +40,8 @@ function Actions({ queue, selection, label, isPaused, canPause }) {
     ${needsOperator && html`<${Skip} queue=${queue} selection=${selection} allowed=${allowed} />`}
     ${canPause && !needsOperator && html`<${Pause} queue=${{ topic, group, paused: isPaused }} selection=${selection} />`}
     <${Bulk} path=${url`/v1/queues/${topic}`} filter=${{ group, state: "unfinished", ...selection }} action="purge" noun="message" label="Purge key"
-      which=${`All unfinished messages with the key “${label}”.`} allowed=${allowed && queue.ready + queue.leased + queue.waiting > 0} />`;
+      which=${`All unfinished messages with the key “${label}”.`} allowed=${allowed && queue.ready + queue.leased + queue.waiting > 0} />
+    <${Erase} topic=${topic} selection=${selection} label=${label} />`;
 }
 
 function Blocker({ queue: { topic, group }, first }) {
