@@ -5,16 +5,14 @@ Each case compares two runs in one partition. All workers run in this process.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from statistics import median
 from typing import Any, Final
 
-import millpond
 from bench.backlog import memory_bytes
-from bench.ordered import SECONDS_MAX, filled, send, until, working
+from bench.ordered import filled, run_cases, send, until, working
 from bench.sizing import cpu_seconds
 from millpond import Client, Message
 from millpond.testing import LocalCluster
@@ -98,22 +96,5 @@ async def paused_keys(client: Client, cluster: LocalCluster) -> str:
     )
 
 
-CASES: Final = {case.__name__: case for case in (one_key, paused_keys)}
-
-
-async def measure(name: str) -> None:
-    cluster = LocalCluster(brokers=3 if CASES[name] is paused_keys else 1)
-    async with cluster, millpond.connect(cluster.bootstrap) as client, asyncio.timeout(SECONDS_MAX):
-        print(f"{name}: {await CASES[name](client, cluster)}", flush=True)
-
-
-def main() -> None:
-    """Run the cases that the command line names, or all."""
-    parser = argparse.ArgumentParser(prog="python -m bench.key_actions", description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    for name in parser.parse_args().cases:
-        asyncio.run(measure(name))
-
-
 if __name__ == "__main__":
-    main()
+    run_cases("bench.key_actions", __doc__, {one_key: 1, paused_keys: 3})

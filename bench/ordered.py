@@ -10,7 +10,7 @@ import argparse
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count, pairwise
 from typing import Any
@@ -190,23 +190,28 @@ async def blocked_keys(client: Client, cluster: LocalCluster) -> str:
     )
 
 
-CASES = {case.__name__: case for case in (empty_handlers, more_workers, deploy, quiet_key, blocked_keys)}
+Case = Callable[[Client, LocalCluster], Awaitable[str]]
 
 
-async def measure(names: Sequence[str]) -> None:
-    """Print the result of each case."""
-    for name in names:
-        cluster = LocalCluster(brokers=3 if CASES[name] is blocked_keys else 1)
-        async with cluster, millpond.connect(cluster.bootstrap) as client, asyncio.timeout(SECONDS_MAX):
-            print(f"{name}: {await CASES[name](client, cluster)}", flush=True)
+async def measure(case: Case, brokers: int) -> None:
+    """Print the result of a case, on a new cluster."""
+    cluster = LocalCluster(brokers=brokers)
+    async with cluster, millpond.connect(cluster.bootstrap) as client, asyncio.timeout(SECONDS_MAX):
+        print(f"{case.__name__}: {await case(client, cluster)}", flush=True)
 
 
-def main() -> None:
-    """Run the cases that the command line names, or all."""
-    parser = argparse.ArgumentParser(prog="python -m bench.ordered", description=__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    asyncio.run(measure(parser.parse_args().cases))
+def run_cases(module: str, description: str, brokers: Mapping[Case, int]) -> None:
+    """Run the cases that the command line names, or all. `brokers` has each case's number of brokers."""
+    cases = {case.__name__: case for case in brokers}
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
+    parser.add_argument("--cases", nargs="+", choices=cases, default=list(cases))
+    for name in parser.parse_args().cases:
+        asyncio.run(measure(cases[name], brokers[cases[name]]))
 
 
 if __name__ == "__main__":
-    main()
+    run_cases(
+        "bench.ordered",
+        __doc__,
+        {empty_handlers: 1, more_workers: 1, deploy: 1, quiet_key: 1, blocked_keys: 3},
+    )
