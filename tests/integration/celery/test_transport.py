@@ -4,9 +4,10 @@ import socket
 
 import pytest
 from celery import Celery
-from kombu import Connection, Exchange, Producer, Queue
+from kombu import Connection, Consumer, Exchange, Producer, Queue
 
 from millpond.celery import _options, disconnect
+from millpond.celery._consumer_threads import QueueFeed
 from millpond.celery.address import Address
 from millpond.celery.exchanges import matches
 from millpond.errors import ClusterUnavailable, InvalidConfig, Unauthenticated
@@ -14,6 +15,7 @@ from millpond.testing import LocalCluster
 from millpond.wire.names import check_topic_name
 from tests.integration.celery.project import run_as_worker
 from tests.integration.celery.receiving import receive
+from tests.support.leases import end_leases
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 
@@ -62,6 +64,20 @@ def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connec
     first.ack()
     connection.close()
     block_until(lambda: counts() == (4, 0))
+
+
+def test_a_prefetched_message_is_not_delivered_on_an_ended_lease(connection, monkeypatch):
+    queue, received, asked = Queue("jobs"), [], []
+    Producer(connection).publish(1, routing_key="jobs", declare=[queue])
+    arrival_of = QueueFeed._arrival_of
+    monkeypatch.setattr(QueueFeed, "_arrival_of", lambda feed, it: asked.append(it) or arrival_of(feed, it))
+    with Consumer(connection, [queue], on_message=received.append):
+        assert not connection.transport.inbox.take(0)()  # this step starts the feed
+        block_until(lambda: asked)
+        end_leases(monkeypatch)
+        connection.drain_events(timeout=WAIT_SECONDS)
+        received[0].ack()
+    assert [(it.outcome, it.attempt) for it in asked] == [("release", 1), ("ack", 1)]
 
 
 def test_a_message_that_is_fetched_can_be_requeued_and_rejected(connection, admin, name):

@@ -25,6 +25,7 @@ from millpond_gateway.mqtt.queues import WorkQueues, making, reports, source, st
 from millpond_gateway.mqtt.queues.settings import TTL_SECONDS, UNTIL_FIRST_GROUP_MS, StoredSettings
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS
+from tests.support.leases import end_leases
 from tests.support.waiting import until
 
 WAIT_SECONDS = 30.0
@@ -59,6 +60,9 @@ class Device:
         self.id, self.receive_max, self.is_v5 = name, receive_max, is_v5
         self.inbox: asyncio.Queue[Delivery] = asyncio.Queue()
         self.is_gone = False
+        self.is_reading = asyncio.Event()
+        self.is_reading.set()
+        self.has_stalled = False
         self._queues = queues
         self.ended: list[Answer] = []
         self.end = self.ended.append
@@ -69,8 +73,13 @@ class Device:
     def deliver_now(self, delivery: Delivery) -> bool:
         if self.is_gone:
             raise Gone
-        self.inbox.put_nowait(delivery)
-        return True
+        if self.is_reading.is_set():
+            self.inbox.put_nowait(delivery)
+        return self.is_reading.is_set()
+
+    async def wait_for_room(self) -> None:
+        self.has_stalled = True
+        await (asyncio.Event() if self.is_gone else self.is_reading).wait()
 
     async def send(self, topic: str, payload: bytes | str = b"", **properties: object) -> Answer:
         """Publish. User properties are given with _ for -."""
@@ -482,17 +491,11 @@ async def test_a_change_leaves_the_other_settings_of_the_topic_alone(queues, que
 
 
 async def test_others_get_a_job_that_had_not_reached_a_worker_when_it_unsubscribed(queues, queue):
-    busy, other, is_waiting = Device(queues, "w-1"), Device(queues, "w-2"), asyncio.Event()
-
-    async def wait_for_room(_: Delivery) -> None:
-        is_waiting.set()
-        await asyncio.Event().wait()
-
-    busy.deliver = wait_for_room
-    busy.deliver_now = lambda _: False
+    busy, other = Device(queues, "w-1"), Device(queues, "w-2")
+    busy.is_reading.clear()
     await busy.subscribe(f"$queue/{queue}")
     await busy.ok(f"$queue/{queue}", "job")
-    await is_waiting.wait()
+    await until(lambda: busy.has_stalled)
     await other.subscribe(f"$queue/{queue}")
     await queues.unsubscribe(busy, f"$queue/{queue}")
     assert told(await other.next())["attempt"] == "1"
@@ -943,17 +946,10 @@ async def test_workers_share_bursts_evenly(queues, queue, burst):
 async def test_a_worker_that_does_not_read_holds_up_one_share_until_it_leaves(queues, queue):
     sender, count = await created(queues, queue, order="none"), 3 * source.SHARE_MAX
     stalled, other = (Device(queues, name, receive_max=1000) for name in ("w-1", "w-2"))
-    is_waiting = asyncio.Event()
-
-    async def wait_for_room(_: Delivery) -> None:
-        is_waiting.set()
-        await asyncio.Event().wait()
-
-    stalled.deliver = wait_for_room
-    stalled.deliver_now = lambda _: False
+    stalled.is_reading.clear()
     await reasons(start_all(sender, queue, [b"%d" % number for number in range(count)]))
     await stalled.subscribe(f"$queue/{queue}")
-    await is_waiting.wait()
+    await until(lambda: stalled.has_stalled)
     await other.subscribe(f"$queue/{queue}")
     found = [await other.next() for _ in range(count - source.SHARE_MAX)]
     await stalled.leave()
@@ -993,12 +989,7 @@ async def test_jobs_keep_their_order_and_come_once_if_only_some_can_be_sent_at_o
     sender, count = await created(queues, queue, order="none", partitions=1), 3 * source.SHARE_MAX
     worker, has_room = Device(queues, "w-1", is_v5=False), itertools.cycle((True, True, False))
     send = worker.deliver_now
-
-    async def send_after_a_wait(delivery: Delivery) -> None:
-        await asyncio.sleep(0)
-        send(delivery)
-
-    worker.deliver = send_after_a_wait
+    worker.wait_for_room = lambda: asyncio.sleep(0)
     worker.deliver_now = lambda delivery: next(has_room) and send(delivery)
     await reasons(start_all(sender, queue, [b"%d" % number for number in range(count)]))
     await worker.subscribe(f"$queue/{queue}")
@@ -1177,4 +1168,18 @@ async def test_a_changed_total_timeout_reaches_the_groups(queues, queue, connect
         await sender.ok(f"$admin/queue/{queue}/config", json.dumps(change))
         (group,) = await admin.list_queues(queue.replace("/", "--"))
         assert group.settings.give_up_after == expected, change
+    await worker.leave()
+
+
+async def test_a_job_that_has_waited_for_its_client_is_not_sent_on_an_ended_lease(queues, queue, monkeypatch):
+    worker = Device(queues, "worker")
+    worker.is_reading.clear()
+    await worker.subscribe(f"$queue/{queue}")
+    await Device(queues, "sensor").ok(f"$queue/{queue}", b"1")
+    await until(lambda: worker.has_stalled)
+    ended = end_leases(monkeypatch)
+    worker.is_reading.set()
+    delivery = await worker.next()
+    assert delivery.message.lease not in ended
+    assert (delivery.publish.payload, delivery.message.attempt) == (b"1", 1)
     await worker.leave()

@@ -599,7 +599,7 @@ class Connection:
                     self._flush()
                     await asyncio.sleep(0)
                 while not self.is_ended and (self.session.outgoing.is_full or self._is_stalled):
-                    await self._wait_for_room()
+                    await self.wait_for_room()
                 if self.is_ended:
                     return
                 self.send_message(due)
@@ -776,7 +776,7 @@ class Connection:
         """
         since_ms = now_ms()
         while not self.deliver_now(delivery, since_ms):
-            await self._wait_for_room()
+            await self.wait_for_room()
 
     def deliver_now(self, delivery: Delivery, waiting_since_ms: int | None = None) -> bool:
         """Like `deliver`, but return False instead of waiting for room. The message's expiry counts from
@@ -820,7 +820,8 @@ class Connection:
         else:
             self._write(data)
 
-    async def _wait_for_room(self) -> None:
+    async def wait_for_room(self) -> None:
+        """Wait until the client may have room for another packet."""
         self._flush()
         room = self._loop.create_future()
         self._room.append(room)

@@ -90,6 +90,10 @@ class Client(Protocol):
         """Like `deliver`, but return False instead of waiting for room."""
         ...
 
+    async def wait_for_room(self) -> None:
+        """Wait until `deliver_now` is worth another try. If the client is gone, this may never return."""
+        ...
+
     def end(self, answer: Answer) -> None:
         """End the connection, for instance because the client has lost its rights."""
         ...

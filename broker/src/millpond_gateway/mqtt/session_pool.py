@@ -793,5 +793,9 @@ class OfflineClient:
         """Raise Gone, since there is no connection."""
         raise Gone
 
+    async def wait_for_room(self) -> None:
+        """Raise Gone, since there is no connection."""
+        raise Gone
+
     def end(self, answer: Answer) -> None:
         """Do nothing, since there is no connection."""

@@ -76,6 +76,9 @@ class _RemoteLease:
     def held_until(self) -> float:
         return self._facts.held_until
 
+    def may_begin(self) -> bool:
+        return system.boottime() < self._facts.held_until
+
     def is_cancelled(self, _message: Message[Any, Any]) -> bool:
         return self.was_cancelled
 
@@ -187,7 +190,7 @@ class _Child:
     def take(self) -> Message[Any, Any] | None:
         while self._ready:
             message = self._ready.popleft()
-            if system.boottime() < message.lease.held_until():
+            if message.may_begin:
                 return message
             message.put_back()  # this process has stood still (rule Q2)
         return None

@@ -226,6 +226,9 @@ class Feed:
             arrival = self._waiting.popleft()
         except IndexError:  # the feed was stopped meanwhile
             return False
+        if not arrival.may_begin():
+            self._counted(arrival.settle, "release", "")
+            return False
         return self._deliver(arrival._replace(settle=partial(self._counted, arrival.settle)))
 
     def _counted(self, settle: Settle, verdict: Verdict, reason: str) -> None:
@@ -274,7 +277,10 @@ class QueueFeed(Feed):
     def _arrival_of(self, message: Message[Any, Any]) -> Arrival:
         topic = message.topic if message.topic in self._queues else message.topic.rpartition(".")[0]
         is_redelivered = message.may_have_run or message.is_redriven
-        return Arrival(self._queues[topic], message.value or b"", is_redelivered, partial(_settle, message))
+        settle = partial(_settle, message)
+        return Arrival(
+            self._queues[topic], message.value or b"", is_redelivered, settle, lambda: message.may_begin
+        )
 
 
 def _settle(message: Message[Any, Any], verdict: Verdict, reason: str) -> None:

@@ -47,6 +47,8 @@ class Arrival(NamedTuple):
     value: bytes
     is_redelivered: bool
     settle: Settle
+    may_begin: Callable[[], bool] = lambda: True
+    """Returns False once the message's lease may have ended (rule Q2)."""
 
 
 def describe(session: CelerySession, queue: str) -> QueueDescription | None:

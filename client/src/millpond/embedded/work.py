@@ -785,6 +785,10 @@ class _LeaseHolder:
         """Return infinity: the lease lasts as long as the process."""
         return math.inf
 
+    def may_begin(self) -> bool:
+        """Return True."""
+        return True
+
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the message was cancelled while this worker held it."""
         return message.offset + self.shift in self.cancelled

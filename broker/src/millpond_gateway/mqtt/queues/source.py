@@ -284,7 +284,7 @@ class Source:
         ) and subscriber.room > 0:
             message = self._reserved.pop(subscriber if subscriber in self._reserved else None)
             self._is_wanted.set()
-            if message.is_cancelled:
+            if message.is_cancelled or not message.may_begin:
                 message.put_back()
             elif message.expires_at is not None and message.expires_at <= asyncio.get_running_loop().time():
                 message.expire()

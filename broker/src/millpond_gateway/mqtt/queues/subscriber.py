@@ -169,34 +169,29 @@ class Subscriber:
                     self._has_room.clear()
                     await self._has_room.wait()
                 await self.source.wait_for_turn(self)
-                while unsent:
-                    await self._deliver(unsent[0])
-                    unsent.popleft()
+                while not self.send_held() and unsent:
+                    await self.client.wait_for_room()
         finally:
             self.source.leave(self)
-            self._release_unsent()
+            while unsent:
+                self._release_unsent(unsent.popleft())
 
-    def _release_unsent(self) -> None:
-        """Release messages that have not reached the client, which could never settle them."""
-        while self._unsent:
-            job = self._unsent.popleft()
-            if self._held.get(job.id) is job:
-                del self._held[job.id]
-                job.message.release()
-                self._report_if_idle()
-
-    async def _deliver(self, job: Job) -> None:
-        try:
-            if self._prepare(job):
-                await self.client.deliver(job)
-        except Gone:
-            await asyncio.Event().wait()  # the task is about to be cancelled
-        except Exception as error:  # of any kind: one message must not keep all others from the client
-            self._settle_undeliverable(job, error)
+    def _release_unsent(self, job: Job) -> None:
+        """Release a message that has not reached the client, which could never settle it."""
+        if self._held.get(job.id) is job:
+            del self._held[job.id]
+            job.message.release()
+            self._has_room.set()
+            self._report_if_idle()
 
     def _prepare(self, job: Job) -> bool:
-        """Make a message's packet. Returns False if the message is settled, or the client has it already."""
+        """Make a message's packet. Returns False if the message is settled, the client has it already, or
+        its lease may have ended (rule Q2).
+        """
         if job.message.outcome is not None or job.id in self._unanswered:
+            return False
+        if not job.message.may_begin:
+            self._release_unsent(job)
             return False
         if self.terms.settles_by_puback:
             self._unanswered.add(job.id)

@@ -199,6 +199,10 @@ class Lease:
         """The `Loop.boottime` from which the lease may have ended."""
         return self.subscription.held_until
 
+    def may_begin(self) -> bool:
+        """Whether the lease cannot have ended yet (rule Q2)."""
+        return self._inbox.loop.boottime() < self.held_until()
+
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the broker has reported the message as cancelled."""
         # `message[2]` is the offset, by index for speed.

@@ -84,6 +84,9 @@ class Holder(Protocol):
     def held_until(self) -> float:
         """The `boottime` from which the lease may have ended, so that no handler may begin (rule Q2)."""
 
+    def may_begin(self) -> bool:
+        """Whether that time has not come yet. May be called in any thread."""
+
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether somebody has cancelled the message. May be called in any thread."""
 
@@ -130,6 +133,10 @@ class LocalHolder:
     def held_until(self) -> float:
         """Return infinity: nobody can take the message away."""
         return math.inf
+
+    def may_begin(self) -> bool:
+        """Return True."""
+        return True
 
     def is_cancelled(self, _message: Message[Any, Any], /) -> bool:
         """Return False: nobody can cancel the message."""
@@ -226,6 +233,15 @@ class Message(Record[K, V], Generic[K, V]):
         handler: after a few seconds, the worker can no longer be sure, and the value becomes True.
         """
         return self.lease.may_have_run()
+
+    @property
+    def may_begin(self) -> bool:
+        """False if the lease may have ended, so that another worker may have the message.
+
+        Workers check this before they hand a message out. If you buffer messages yourself, check it again
+        before you begin one, and otherwise call `put_back`.
+        """
+        return self.lease.may_begin()
 
     @property
     def is_cancelled(self) -> bool:

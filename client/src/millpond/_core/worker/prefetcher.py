@@ -176,7 +176,7 @@ class Prefetcher:
         while tier.suspects:
             suspect = tier.suspects.popleft()
             self._taken_outside_ready += 1
-            if self._boottime() < suspect.lease.held_until():
+            if suspect.may_begin:
                 self._running_suspect = suspect
                 return suspect
             suspect.put_back()

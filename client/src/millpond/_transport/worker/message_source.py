@@ -63,9 +63,8 @@ class _Loop:
 
 def _still_held(messages: list[Message[Any, Any]]) -> list[Message[Any, Any]]:
     """Release the messages whose leases may have ended while a poll has waited, and return the others."""
-    now = system.boottime()
     for message in messages:
-        if now >= message.lease.held_until():
+        if not message.may_begin:
             message.put_back()
     return [message for message in messages if message.outcome is None]
 
