@@ -366,4 +366,4 @@ def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
     assert status["paused_orders"] == [{"order": "acme", "failed_job": None, "is_requested": True}]
     for was_paused in (True, False):
         resumed = cli.json("tasks", "resume", name, "--order", "acme")
-        assert resumed == [{"order": "acme", "was_paused": was_paused, "skipped": None}]
+        assert resumed == [{"order": "acme", "was_paused": was_paused, "is_paused": False, "skipped": None}]

@@ -317,5 +317,7 @@ async def test_an_order_value_is_paused_listed_and_resumed(cluster, gateway: Gat
             }
             job = await send("GET", f"/jobs/{second}")
             assert (job["order"], job["is_order_paused"], job["blocked_by"]) == ("a/b", True, first)
-            assert (await send("POST", "/resume?order=a%2Fb"))["skipped"] == first
+            await send("POST", "/pause?order=a%2Fb")
+            resumed = [await send("POST", "/resume?order=a%2Fb") for _ in range(2)]
+            assert [(it["is_paused"], it["skipped"]) for it in resumed] == [(True, None), (False, first)]
             assert (await send("GET", f"/jobs/{second}?wait=30"))["state"] == "done"

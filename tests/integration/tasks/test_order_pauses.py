@@ -86,7 +86,7 @@ def test_a_failed_job_keeps_its_place_until_a_retry_or_a_resume(world, action, e
     assert (second.info().state, third.info().blocked_by, booked) == ("failed", second.id, [1])
     failing.clear()
     world.app.pause(order="ann")
-    assert world.app.resume(order="ann") == PausedOrder(order="ann", failed_job=None, is_requested=True)
+    assert world.app.resume(order="ann") == PausedOrder(order="ann", failed_job=second.id, is_requested=True)
     second.retry() if action == "retry" else world.app.resume(order="ann")
     world.until_state(third, "done")
     assert (booked, paused(world.app)) == (entries, [])

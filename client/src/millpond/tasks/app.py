@@ -649,7 +649,8 @@ class App:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Returns:
-            The pause that was lifted, or `None` if the value was not paused.
+            Why the value was paused, or `None` if it was not. If that has `is_requested` and a `failed_job`,
+            the job still holds the value.
 
         Raises:
             InvalidConfig: `order` is not a string.
@@ -666,7 +667,8 @@ class App:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Returns:
-            The pause that was lifted, or `None` if the value was not paused.
+            Why the value was paused, or `None` if it was not. If that has `is_requested` and a `failed_job`,
+            the job still holds the value.
 
         Raises:
             InvalidConfig: `order` is not a string.

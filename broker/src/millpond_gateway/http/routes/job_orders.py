@@ -54,10 +54,11 @@ async def pause_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
 
 async def resume_order(gateway: Gateway, call: HttpCall) -> ChangedOrder:
     """Lift the requested pause of an order value, or else skip the failed job that holds it."""
-    lifted = await (await tasks_of(gateway, call)).resume(order=call.query.order)
-    return ChangedOrder(
-        order=call.query.order, is_paused=False, skipped=lifted.failed_job if lifted else None
-    )
+    order = call.query.order
+    before = await (await tasks_of(gateway, call)).resume(order=order)
+    if before is None or before.is_requested:
+        return ChangedOrder(order=order, is_paused=bool(before and before.failed_job))
+    return ChangedOrder(order=order, is_paused=False, skipped=before.failed_job)
 
 
 async def list_paused_orders(gateway: Gateway, call: HttpCall) -> PausedOrders:

@@ -518,9 +518,13 @@ def resume(common: CommonOptions, app: str | None, order: str) -> None:
       millpond tasks resume hooks --order acme
     """
     lifted = _with_jobs(common, app, lambda tasks: tasks.resume(order=order))
-    skipped = lifted and lifted.failed_job
+    failed = lifted and lifted.failed_job
+    holder, skipped = (failed, None) if lifted and lifted.is_requested else (None, failed)
     if common.as_objects:
-        common.print_object({"order": order, "was_paused": lifted is not None, "skipped": skipped})
+        states = {"was_paused": lifted is not None, "is_paused": holder is not None}
+        common.print_object({"order": order, **states, "skipped": skipped})
+    elif holder:
+        print(f"{printable(order)} still waits for the failed job {printable(holder)}; retry or resume it")
     elif skipped:
         print(f"{printable(order)} is resumed, and skips the failed job {printable(skipped)}")
     else:

@@ -46,19 +46,19 @@ async def pause_order(port: Port, order: str) -> None:
 
 
 async def resume_order(port: Port, order: str) -> PausedOrder | None:
-    """Lift a value's requested pause, or else skip the failed job that holds it. Returns what was lifted."""
+    """Lift a value's requested pause, or else skip the failed job that holds it. Returns the state before."""
     line = await read_line(port, name := _line_name(order))
     is_requested = line is not None and line.paused_label is not None
     skips: list[Skip] = []
     seen = {""}  # the reads are no snapshot, and could lead in a circle
     # A failed child may run within its ancestor's turn.
-    while not is_requested and line is not None and line.job not in seen:
+    while line is not None and line.job not in seen:
         seen.add(line.job)
         status = await read_status(port, line.job)  # the line may not have heard of a failure yet
         if status is not None and status.keeps_place:
             skips.append(Skip(line.job, line.first, owned_of(status).retries))
         line = await read_line(port, lent_line(name, line.job))
-    for skip in reversed(skips):
+    for skip in () if is_requested else reversed(skips):
         await ask(port, skip)
     if (
         port.feature_level() >= ORDER_PAUSES_LEVEL

@@ -10,7 +10,8 @@ const change = (app, action, order) => api("POST", url`/v1/apps/${app}/${action}
 const PAUSED = "Order value paused. A running attempt will finish.";
 
 function Resume({ app, order, small }) {
-  const done = ({ skipped }) => (skipped ? `Order value resumed. Job ${skipped} was skipped.` : "Order value resumed.");
+  const done = ({ skipped, is_paused }) => (is_paused ? "The requested pause has ended, but a failed job still holds the order value."
+    : skipped ? `Order value resumed. Job ${skipped} was skipped.` : "Order value resumed.");
   const dialog = (close) => html`
     <${Dialog} title="Resume this order value?" label="Resume" close=${close} explicit submit=${() => change(app, "resume", order)} done=${done}>
       <div class="question"><p class="reason">${order}</p><p>If it was paused by request, that pause ends. Otherwise, the failed job that holds it is skipped. To run the job first, retry it instead.</p></div>
