@@ -483,7 +483,7 @@ class Backlogs:
         depths = self._key_depths.setdefault(leader, {}).setdefault(
             (group, table.settings.since), KeyDepths()
         )
-        if excess := depths.excess(table, parsed, log.log_end, depth):
+        if excess := depths.excess(table, parsed, log.log_end, depth, log.producers.transactions.aborted):
             self._require_recent(group, [partition])
             positions = positions_text(excess, POSITIONS_CHARACTERS_MAX)
             topic = partition.name.topic

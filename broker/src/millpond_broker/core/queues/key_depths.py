@@ -6,15 +6,18 @@ records, as the leader accepts them. `queues/backlog.py` asks it for each batch.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 from millpond.wire.filters import parse_filter
+from millpond.wire.ranges import OffsetSet
 from millpond.wire.records.batch import Batch, decode_batch_parts
 from millpond_broker.core.queues.deferred.keys import ORDER, key_of_kind
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.placement.record_keys import KEY, record_keys
+from millpond_broker.core.queues.progress import Progress
 
 UNPLACED_MAX: Final = 100_000
 """How many records are remembered. Older ones count again once workers have come, and they are placed."""
@@ -27,19 +30,25 @@ class KeyDepths:
         self._records = deque[tuple[int, int]]()
         """Each one's offset and key, in order."""
         self._offsets: dict[int, list[int]] = {}
-        """The same by key. Those of a key that are found to be settled are left out."""
+        """The same by key. Those of a key that are found to be settled or aborted are left out."""
 
-    def excess(self, table: LeaseTable, batch: Batch, log_end: int, depth: int) -> list[int]:
+    def excess(
+        self, table: LeaseTable, batch: Batch, log_end: int, depth: int, aborted: OffsetSet
+    ) -> list[int]:
         """Return the positions of a batch's records for which their keys have no room. If there are none, the
         batch counts from now on, unless the log does not grow. Raises UnsupportedFormat and CorruptBatch.
         """
         self._forget(table.next_offset, log_end)
         keys = list(_counted_keys(table, batch))
-        counts: dict[int, int] = {}
+        room = {}
+        for key, wanted in Counter(key for _, key in keys).items():
+            if self._count(table, key) + wanted > depth:
+                self._forget_ended(table.progress, key, aborted)
+            room[key] = depth - self._count(table, key)
         excess = []
         for position, key in keys:
-            counts[key] = 1 + (counts[key] if key in counts else self._count(table, key))
-            if counts[key] > depth:
+            room[key] -= 1
+            if room[key] < 0:
                 excess.append(position)
         for position, key in () if excess else keys:
             self._records.append((log_end + position, key))
@@ -47,11 +56,16 @@ class KeyDepths:
         return excess
 
     def _count(self, table: LeaseTable, key: int) -> int:
-        unplaced = self._offsets.get(key, [])
-        progress = table.progress
-        if unplaced and not all(map(progress.is_open, (unplaced[0], unplaced[-1]))):  # as after a purge
-            unplaced[:] = filter(progress.is_open, unplaced)
-        return table.records.count_of(key) + len(unplaced)
+        return table.records.count_of(key) + len(self._offsets.get(key, ()))
+
+    def _forget_ended(self, progress: Progress, key: int, aborted: OffsetSet) -> None:
+        """Forget a key's records that were purged, or whose transactions were aborted."""
+        unplaced = self._offsets.get(key)
+        if not unplaced:
+            return
+        span = unplaced[0], unplaced[-1] + 1
+        if any(chain(progress.settled_in(*span), aborted.within(*span))):
+            unplaced[:] = [at for at in unplaced if progress.is_open(at) and at not in aborted]
 
     def _forget(self, start: int, end: int) -> None:
         """Keep only the records from `start` up to `end`."""
