@@ -102,3 +102,18 @@ def test_a_queue_that_has_both_from_an_earlier_release_delivers_what_was_acknowl
         await finish(client, 2, order="key")
 
     play(story)
+
+
+@pytest.mark.parametrize(
+    ("order", "key", "topic"), [("key", b"acme", "jobs"), ("strict", None, "jobs"), ("key", None, "jobs.low")]
+)
+def test_a_scheduled_message_loses_a_priority_that_a_later_order_excludes(order, key, topic):
+    async def story(_world, client):
+        await client.admin.create_topic("jobs", partitions=2)
+        async with client.producer() as producer:
+            await producer.schedule("jobs", b"", key=key, priority="low", delay=20)
+        await client.admin.alter_queue("jobs", "g", order=order)
+        async with client.worker("jobs", group="g") as worker, asyncio.timeout(60):
+            assert (await anext(worker)).topic == topic
+
+    play(story)

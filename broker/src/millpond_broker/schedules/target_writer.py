@@ -36,6 +36,7 @@ from millpond_broker.coordinators.internal_producer import InternalProducer
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.queues.priorities import excluding_group
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Batch, Place, Produce, Remove, Target
@@ -323,6 +324,7 @@ class TargetWriter:
         if self._are_all_behind(topic):
             return None
         due = self._next_due_messages(topic)
+        topic = self._destination_topic(due)
         self._chosen.clear()
         closes_now = is_idle or self._log.holds.is_held
         if not due and not (closes_now and self._sent):
@@ -398,16 +400,19 @@ class TargetWriter:
             )
         return found
 
-    def _destination_topic(self) -> TopicImage | None:
-        """Return the destination: the target's priority topic if there is one, else the
-        named topic. None if the topic was deleted.
+    def _destination_topic(self, due: Sequence[DueMessage] = ()) -> TopicImage | None:
+        """Return the target's priority topic, or None if the topic was deleted. Return the named topic if
+        there is no priority topic, or if an order excludes the priority of a `due` message (rule Q8).
         """
         image = self._image()
         named = image.topics.get(self._target.topic_id)
         if named is None:
             return None
         found = image.topic_ids.get(companion(named.name, PRIORITIES[self._target.priority]))
-        return image.topics[found] if found and companion_id(found, named.topic_id) == found else named
+        if not found or companion_id(found, named.topic_id) != found:
+            return named
+        has_key = any(each.message.key is not None for each in due)
+        return image.topics[found] if excluding_group(image, named, has_key=has_key) is None else named
 
     def _next_runs(self, due: Sequence[DueMessage]) -> list[Message]:
         """Return the next runs of these messages (rule S3). Missed runs are skipped."""

@@ -33,11 +33,16 @@ def excludes_priority(order: str, *, has_key: bool) -> bool:
     return order == "strict" or (order == "key" and has_key)
 
 
+def excluding_group(image: MetadataImage, topic: TopicImage, *, has_key: bool) -> str | None:
+    """Return one of the topic's queues whose settings exclude a message's priority, if there is any."""
+    groups = guarded_groups(image, topic)
+    return next((it for it in groups if excludes_priority(topic.queues[it].order, has_key=has_key)), None)
+
+
 def check_priority(image: MetadataImage, topic: TopicImage, *, has_key: bool) -> None:
     """Raise InvalidRequest if the settings of one of the topic's queues exclude a message's priority."""
-    for group in guarded_groups(image, topic):
-        if excludes_priority(topic.queues[group].order, has_key=has_key):
-            raise priority_rejection(topic, group)
+    if (group := excluding_group(image, topic, has_key=has_key)) is not None:
+        raise priority_rejection(topic, group)
 
 
 def priority_rejection(topic: TopicImage, group: str) -> InvalidRequest:
