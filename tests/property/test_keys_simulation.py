@@ -11,6 +11,7 @@ from millpond.admin.queue_contents._redrive import QueueRedrive
 from millpond_broker.core.queues import administration, selection
 from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.outcomes import Outcomes
+from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.placement.in_order import InOrder
 from millpond_broker.queues import selections
 from tests.sim import keys
@@ -49,6 +50,7 @@ BUGS = {
     ),
     "a purge frees a running key": ("overlap", [(administration, "_cancel_held", lambda *_: 0)]),
     "a redrive takes no turn": ("overlap", [(QueueRedrive, "_ttl_if_ordered", _unordered)]),
+    "a redrive leaves no mark": ("redriven-twice", [(PendingChanges, "mark_redriven", lambda *_: None)]),
     "a final failure is skipped": ("failure-passed", [(Outcomes, "fail", _skipping(Outcomes.fail))]),
     "a replay finds nothing": ("replay-missed", [(selection, "_may_run_again", lambda *_: False)]),
 }

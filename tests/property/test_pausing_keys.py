@@ -63,7 +63,7 @@ def test_what_cannot_be_paused_is_rejected(monkeypatch):
         with pytest.raises(InvalidRequest):
             await admin.pause_queue(*QUEUE, keys=[bytes(1025)])
         for keys in (b"acme", b"", "acme", ["acme"]):
-            with pytest.raises(InvalidConfig):
+            with pytest.raises(TypeError):
                 await admin.pause_queue(*QUEUE, keys=keys)
         with pytest.raises(InvalidConfig):
             await admin.alter_queue(*QUEUE, order=None)

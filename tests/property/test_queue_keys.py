@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from unittest.mock import patch
 
 import pytest
 
+from millpond._transport.admin import work as calls
 from millpond.errors import InvalidConfig, InvalidRequest, QueueFull
+from millpond.wire.partitioner import partition_for
 from millpond_broker.core.queues import key_search
+from millpond_broker.core.queues.progress import Progress
 from millpond_broker.queues import selections
 from tests.sim.cluster.script import play
 
@@ -362,6 +367,110 @@ def test_a_redriven_message_takes_its_turn_or_needs_consent(is_trimmed):
     play(scenario, brokers=1, voters=1)
     assert len(log) == 20
     assert is_trimmed or not log.overlaps
+
+
+@pytest.mark.parametrize(("failures", "fails_over"), [(1, False), (1, True), (2, False), (2, True)])
+def test_an_interrupted_redrive_can_be_repeated(failures, fails_over):
+    outcomes = []
+
+    async def handle(message):
+        message.reject("a bug") if len(outcomes) < failures else message.ack()
+        outcomes.append(message.outcome)
+
+    async def interrupt(*_arguments, **_options):
+        raise InterruptedError
+
+    async def scenario(world, client):
+        admin = client.admin
+        await fill(client, {b"a": 1})
+        async with working(client, handle):
+            with patch.object(calls, "change_seen", interrupt), pytest.raises(InterruptedError):
+                await admin.redrive("jobs", "g")
+            await asyncio.sleep(5)
+            if fails_over:
+                world.hosts[(await admin.describe_topic("jobs")).partitions[0].leader].kill()
+                await asyncio.sleep(40)
+            assert await admin.redrive("jobs", "g") == failures
+            await asyncio.sleep(5)
+            assert outcomes == ["reject"] * failures + ["ack"]
+            assert (await admin.describe_queue("jobs", "g")).dead == 0
+            assert await admin.replay("jobs", "g", since=0) == 1
+        assert outcomes[failures:] == ["ack", "ack"]
+
+    play(scenario)
+
+
+def test_a_queue_forgets_the_redrives_of_deleted_messages(monkeypatch):
+    marks, apply = [], Progress.apply
+
+    def note_marks(progress, change):
+        apply(progress, change)
+        if change.finished and not progress.is_closed:
+            marks.append([*progress.finished])
+
+    async def handle(message):
+        message.reject("a bug") if message.value == b"0" and is_broken else message.ack()
+
+    async def scenario(_world, client):
+        nonlocal is_broken
+        await fill(client, {})
+        for end in (2, 4):
+            await send(client, [b"a"] * 2)
+            for is_broken in (True, False):
+                assert await client.admin.redrive("jobs", "g") == (not is_broken)
+                await work(client, handle)
+            await client.admin.trim_topic("jobs", before=end, partition=0)
+
+    is_broken = True
+    monkeypatch.setattr(Progress, "apply", note_marks)
+    play(scenario, brokers=1, voters=1)
+    assert marks[-2:] == [[(2, 3)]] * 2, "at the coordinator and at the leader"
+
+
+@pytest.mark.parametrize("how", ["redrive", "replay", "replay of keys"])
+def test_a_key_that_has_moved_runs_again_only_with_consent(how):
+    keys = [b"k%d" % number for number in range(8)]
+    stayed = [key for key in keys if partition_for(key, 2) == 0]
+    log = Log()
+
+    async def reject(message):
+        message.reject("a bug")
+
+    async def scenario(_world, client):
+        admin = client.admin
+        await fill(client, dict.fromkeys(keys, 1))
+        await work(client, reject)
+        await admin.alter_topic("jobs", partitions=2, reorder_keys=True)
+        rerun = admin.redrive if how == "redrive" else partial(admin.replay, since=0)
+        which = {"keys": keys} if how == "replay of keys" else {}
+        with pytest.raises(InvalidRequest):
+            await rerun("jobs", "g", **which)
+        assert await rerun("jobs", "g", keys=stayed) == len(stayed)
+        assert await rerun("jobs", "g", reorder_keys=True, **which) == len(keys) - len(stayed) > 0
+        await work(client, log.handle)
+
+    play(scenario, brokers=1, voters=1)
+    assert sorted(key for key, _ in log) == keys
+
+
+def test_aborted_messages_take_no_room_of_their_key():
+    async def scenario(_world, client):
+        await fill(client, {})
+        await client.admin.alter_queue("jobs", "g", depth_per_key=3)
+        await send(client, [b"a"])
+        async with client.producer(transactional_id="t") as producer:
+            with suppress(InterruptedError):
+                async with producer.transaction():
+                    await producer.send_many("jobs", [b"0"] * 2, keys=[b"a"] * 2)
+                    await producer.flush()
+                    raise InterruptedError
+        await asyncio.sleep(1)
+        await send(client, [b"a"] * 2)
+        async with client.producer() as producer:
+            with pytest.raises(QueueFull):
+                await producer.send("jobs", b"0", key=b"a")
+
+    play(scenario, brokers=1, voters=1)
 
 
 @pytest.mark.parametrize("has_workers", [False, True])

@@ -18,7 +18,8 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from millpond import Client
-from millpond.errors import MillpondError
+from millpond._transport.admin import work as calls
+from millpond.errors import MillpondError, OperationTimeout
 from millpond_broker.queues import selections
 from tests.sim.cluster.script import play
 from tests.sim.cluster.sdk import SdkProcess
@@ -56,8 +57,17 @@ class Key:
     """The messages that a replay has yet to run."""
     rerun_at: float = -math.inf
     """When older messages were last reopened. They run even if a newer one blocks the key."""
+    replayed: int = 0
+    """A replay may have covered the messages before this one."""
+    rejected: set[int] = field(default_factory=set)
+    acked: set[int] = field(default_factory=set)
+    """The rejected messages whose later acknowledgement is stored."""
     is_changing: bool = False
     """Whether a call that lets messages run may still take effect."""
+
+
+async def _interrupt(*_arguments: object, **_options: object) -> int:
+    raise OperationTimeout(what="the redrive", timeout=0.0)
 
 
 class Run:
@@ -175,11 +185,18 @@ class Run:
 
     async def _redrive(self, name: bytes, key: Key) -> None:
         key.purged = {}
-        await self._admin.redrive(*QUEUE, keys=[name])
-        key.rerun_at = self._now
+        key.rerun_at = math.inf
+        try:
+            if self._failure_share and self._random.random() < 0.3:
+                self.counts["interrupted redrives"] += 1
+                with patch.object(calls, "change_seen", _interrupt):  # before it discards the letters
+                    await self._admin.redrive(*QUEUE, keys=[name])
+            await self._admin.redrive(*QUEUE, keys=[name])
+        finally:
+            key.rerun_at = self._now
 
     async def _replay(self, name: bytes, key: Key) -> None:
-        key.purged = {}
+        key.purged, key.replayed = {}, key.sent
         old = {number: at for number, at in key.done.items() if at < self._now - 2 * FROZEN_SECONDS}
         await self._admin.replay(*QUEUE, since=0, keys=[name])
         key.rerun_at = self._now
@@ -235,10 +252,15 @@ class Run:
             key.done[number] = self._now
             key.owed.discard(number)
             key.failed = None if key.failed == number else key.failed
+            if number in key.rejected:
+                with suppress(MillpondError):
+                    await message.ack()
+                    key.acked.add(number)
         elif self._random.random() < 0.5:
             message.nack()
         else:
             message.reject("broken")
+            key.rejected.add(number)
             is_settled = number < key.maybe_purged or number in key.done or is_excused or key.is_changing
             if self._pauses_on_dead and not is_settled:
                 key.failed = number
@@ -248,6 +270,7 @@ class Run:
         was_held = number < key.sent_before_pause and self._now < key.paused_at + HELD_SECONDS
         broken = {
             "overlap": bool(key.running),
+            "redriven-twice": number in key.acked and number >= key.replayed,
             "paused-delivered": key.paused_at <= self._now and not was_held,
             "purged-delivered": key.purged.get(number, math.inf) <= self._now,
             "out-of-order": is_first_time and number > key.maybe_purged and number - 1 not in key.begun,

@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.feature_levels import REDRIVE_MARKS_LEVEL
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.internal_producer import InternalProducer
@@ -342,7 +343,8 @@ class WorkQueues:
 
         `spares_redriven`: do not settle dead letters that are being redriven. `leader_epoch`: the epoch in
         which the caller has seen the messages. Messages that the log has lost since are skipped.
-        `replaces_letters`: the caller will discard the dead letters of `reopen`, so none may be missed.
+        `replaces_letters`: the caller will discard the dead letters of `reopen`, so none may be missed, and
+        none may be reopened twice.
         """
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
@@ -359,7 +361,10 @@ class WorkQueues:
             if spares_redriven:
                 settle = without_redriven(table, settle)
             count_hidden = hidden_offset_counter(dispatcher.partition)
-            change(table, call.caller, settle, reopen, self._clock.monotonic(), count_hidden=count_hidden)
+            # An older leader would not remove the mark of a message that dies again.
+            is_redrive = replaces_letters and self._metadata.image.feature_level >= REDRIVE_MARKS_LEVEL
+            now = self._clock.monotonic()
+            change(table, call.caller, settle, reopen, now, count_hidden=count_hidden, is_redrive=is_redrive)
             dispatcher.interrupt()
             (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"

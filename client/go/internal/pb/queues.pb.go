@@ -3077,7 +3077,7 @@ type ChangeWorkRequest struct {
 	// Up to 500 offsets of failed messages to retry now. Cannot be combined with `settle` or `reopen`.
 	Retry []uint64 `protobuf:"varint,8,rep,packed,name=retry,proto3" json:"retry,omitempty"`
 	// The caller will discard the dead letters of `reopen`, so the call fails if it would skip one of those
-	// messages, unless that is unsettled.
+	// messages, unless that is unsettled, or was redriven and has not died since.
 	ReplacesLetters bool `protobuf:"varint,9,opt,name=replaces_letters,json=replacesLetters,proto3" json:"replaces_letters,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -17,6 +17,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.selections import Selection, change_selected, list_selected
 from millpond.admin.queue_contents import QueueContents
+from millpond.admin.queue_contents._redrive import REORDER_REMEDY
 from millpond.consumer import Consumer
 from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.durations import Duration, in_seconds
@@ -31,6 +32,10 @@ _STILL_WAITING: Final[Mapping[str | None, str]] = {
     "resume": "a key is paused. To resume it: millpond queue resume TOPIC --key KEY",
     "limit": "a key waits for a slot of its handler's limit, and continues when a running message ends",
 }
+_KEYS_HAVE_MOVED: Final = (
+    "nothing was replayed: the queue has an order, and added partitions have moved the keys of some of these"
+    " messages. " + REORDER_REMEDY
+)
 
 
 class QueueReruns(QueueContents):
@@ -101,6 +106,7 @@ class QueueReruns(QueueContents):
         since: int | datetime,
         until: int | datetime | None = None,
         keys: Iterable[bytes] | None = None,
+        reorder_keys: bool = False,
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
@@ -123,6 +129,8 @@ class QueueReruns(QueueContents):
             until: Stop before the first message sent at or after this time.
             keys: Only messages with one of these keys. In an ordered queue they run in their order, before
                 their keys' unfinished messages.
+            reorder_keys: In an ordered queue, also replay the messages whose keys have moved to added
+                partitions. They run concurrently with newer messages of their keys.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait, not counting the time spent reading the messages. `None` uses the
                 client's timeout.
@@ -134,7 +142,7 @@ class QueueReruns(QueueContents):
             UnknownTopic: The topic does not exist.
             UnknownGroup: The topic has no queue for this group.
             InvalidConfig: `until` is before `since`.
-            InvalidRequest: The queue is a task queue, which cannot be replayed.
+            InvalidRequest: The queue is a task queue, or some messages need `reorder_keys`.
             OperationTimeout: A timeout or failover interrupted the replay. The error names the partitions
                 whose outcome is unknown. Repeating the call can run messages twice.
         """
@@ -167,8 +175,12 @@ class QueueReruns(QueueContents):
         if until_ms is not None:
             stops = await self._start_offsets(partitions, wanted._replace(since_ms=until_ms))
             ends = {key: max(starts[key], min(ends[key], stops[key])) for key in partitions}
+        may_reorder = not reorder_keys and known[topic].config.get("has_grown") == "true"
+        guards_keys = may_reorder and await self._ttl_if_ordered(topic, group, deadline) is not None
         if wanted.keys is not None:
             spans = {key: Selection(["settled"], starts[key], ends[key], wanted.keys) for key in partitions}
+            if guards_keys:
+                await self._reject_moved_keys(group, spans, deadline)
             found = await list_selected(connection, group, spans if wanted.keys else {}, deadline)
             of_keys = {key: ranges_of(it.offset for it in page) for key, page in found.items()}
             if not dry_run:
@@ -183,7 +195,9 @@ class QueueReruns(QueueContents):
                 await calls.wait_for_filter(connection, group, partitions, deadline)
             for key in partitions:
                 try:
-                    skipped[key] = await self._unrunnable(key, starts[key], ends[key], queue.settings)
+                    skipped[key] = await self._unrunnable(
+                        key, starts[key], ends[key], queue.settings, guards_keys=guards_keys
+                    )
                 except Forbidden:  # a preview needs no permission to read, and is then an upper bound
                     if queue.settings.filter or not dry_run:
                         raise
@@ -199,6 +213,18 @@ class QueueReruns(QueueContents):
         older = await self._count_unfinished(group, starts, deadline)
         return max(0, count - (unfinished - older))
 
+    async def _reject_moved_keys(
+        self, group: str, spans: Mapping[TopicPartition, Selection], deadline: Deadline
+    ) -> None:
+        """Raise InvalidRequest if a selection has a message whose key has moved to another partition."""
+        of_moved = {
+            place: span._replace(keys=moved, limit=1)
+            for place, span in spans.items()
+            if (moved := [key for key in span.keys if self._has_moved(place, key)])
+        }
+        if any((await list_selected(self._connection, group, of_moved, deadline)).values()):
+            raise InvalidRequest(reason=_KEYS_HAVE_MOVED)
+
     async def _count_unfinished(
         self, group: str, ends: Mapping[TopicPartition, int], deadline: Deadline
     ) -> int:
@@ -206,11 +232,12 @@ class QueueReruns(QueueContents):
         return sum(counts.ready + counts.leased + counts.waiting for counts in described.values())
 
     async def _unrunnable(
-        self, key: TopicPartition, start: int, end: int, settings: QueueSettings
+        self, key: TopicPartition, start: int, end: int, settings: QueueSettings, *, guards_keys: bool
     ) -> OffsetSet:
         """Read a range of messages, and return those that have expired or that the queue's filter rejects.
 
-        Both kinds are settled too, and brokers do not filter reopened messages.
+        Both kinds are settled too, and brokers do not filter reopened messages. With `guards_keys`, this
+        raises InvalidRequest if the key of any other message has moved to another partition.
         """
         skipped = OffsetSet()
         if start >= end:
@@ -227,13 +254,15 @@ class QueueReruns(QueueContents):
             on_bad_record="deliver",
         ) as consumer:
             async for batch in consumer.batches():
-                if not (matching or settings.ttl or batch.has_headers):
+                if not (matching or settings.ttl or batch.has_headers or guards_keys):
                     continue
                 verdicts = matching.accepts(batch.keys, batch.headers) if matching else repeat(True)
-                rows = zip(batch.offsets, batch.timestamps, batch.headers, verdicts, strict=False)
-                for offset, sent_ms, headers, is_accepted in rows:
+                rows = zip(batch.offsets, batch.timestamps, batch.keys, batch.headers, verdicts, strict=False)
+                for offset, sent_ms, its_key, headers, is_accepted in rows:
                     expires_ms = headers.get(EXPIRES, b"")
                     is_expired = sent_ms < oldest_ms or (expires_ms.isdigit() and int(expires_ms) <= now_ms)
                     if offset < end and (is_expired or not is_accepted):
                         skipped.add(offset, offset + 1)
+                    elif offset < end and guards_keys and self._has_moved(key, its_key):
+                        raise InvalidRequest(reason=_KEYS_HAVE_MOVED)
         return skipped

@@ -15,6 +15,7 @@ from millpond._core.admin.queue_settings import Order as Order  # noqa: PLC0414 
 from millpond._core.admin.queue_settings import QueueChanges as QueueChanges  # noqa: PLC0414 - as above
 from millpond._core.admin.queue_settings import QueueSettings as QueueSettings  # noqa: PLC0414 - as above
 from millpond._core.admin.queue_settings import encode_settings, parse_settings
+from millpond._core.queue_messages import checked_keys
 from millpond._transport.admin import queues as calls
 from millpond._transport.admin.selections import skip_failed
 from millpond._transport.connection.connection import Connection
@@ -226,10 +227,10 @@ class QueueAdmin:
         """
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
-        if keys is None:
+        if (keys := checked_keys(keys)) is None:
             await calls.alter_queue(self._connection, topic, group, deadline, config={"paused": "true"})
             return
-        await calls.change_paused_keys(self._connection, topic, group, _key_list(keys), deadline, pause=True)
+        await calls.change_paused_keys(self._connection, topic, group, sorted(keys), deadline, pause=True)
 
     async def resume_queue(
         self, topic: str, group: str, *, keys: Iterable[bytes] | None = None, timeout: Duration | None = None
@@ -255,15 +256,14 @@ class QueueAdmin:
         """
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
-        if keys is None:
+        if (keys := checked_keys(keys)) is None:
             await calls.alter_queue(self._connection, topic, group, deadline, config={"paused": "false"})
             return 0
-        keys = _key_list(keys)
         paused = await calls.list_paused_keys(
             self._connection, topic, group, deadline, among=keys, after=None, limit=len(keys)
         )
-        await calls.change_paused_keys(self._connection, topic, group, keys, deadline, pause=False)
-        return await skip_failed(self._connection, topic, group, sorted({*keys} - {*paused}), deadline)
+        await calls.change_paused_keys(self._connection, topic, group, sorted(keys), deadline, pause=False)
+        return await skip_failed(self._connection, topic, group, sorted(keys.difference(paused)), deadline)
 
     async def paused_keys(
         self,
@@ -292,19 +292,10 @@ class QueueAdmin:
         check_group_name(group)
         if limit < 1:
             raise InvalidConfig(key="limit", reason="must be at least 1")
-        among = None if keys is None else _key_list(keys)
         deadline = self._connection.deadline(timeout)
         return await calls.list_paused_keys(
-            self._connection, topic, group, deadline, among=among, after=after, limit=limit
+            self._connection, topic, group, deadline, among=checked_keys(keys), after=after, limit=limit
         )
-
-
-def _key_list(keys: Iterable[bytes]) -> list[bytes]:
-    """Return the keys as a list. Raises InvalidConfig for a single key, or for keys that are not bytes."""
-    listed = list(keys)
-    if isinstance(keys, str | bytes) or not all(isinstance(key, bytes) for key in listed):
-        raise InvalidConfig(key="keys", reason="must be a list of bytes, such as [b'acme']")
-    return listed
 
 
 def _main_topic_of(topic: str) -> str:

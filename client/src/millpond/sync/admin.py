@@ -1173,6 +1173,8 @@ class Admin:
         until: Stop before the first message sent at or after this time.
         keys: Only messages with one of these keys. In an ordered queue they run in their order, before
             their keys' unfinished messages.
+        reorder_keys: In an ordered queue, also replay the messages whose keys have moved to added
+            partitions. They run concurrently with newer messages of their keys.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait, not counting the time spent reading the messages. `None` uses the
             client's timeout.
@@ -1184,7 +1186,7 @@ class Admin:
         UnknownTopic: The topic does not exist.
         UnknownGroup: The topic has no queue for this group.
         InvalidConfig: `until` is before `since`.
-        InvalidRequest: The queue is a task queue, which cannot be replayed.
+        InvalidRequest: The queue is a task queue, or some messages need `reorder_keys`.
         OperationTimeout: A timeout or failover interrupted the replay. The error names the partitions
             whose outcome is unknown. Repeating the call can run messages twice.
     """
@@ -1193,8 +1195,8 @@ class Admin:
 
     Without filters, all of the queue's dead letters are redriven. Nothing is copied, and other groups do
     not receive them. A message that fails permanently again becomes a dead letter again. In an
-    ordered queue, a redriven message takes its key's turn, before the key's newer messages. If the call
-    fails there, repeating it can run a message twice.
+    ordered queue, a redriven message takes its key's turn, before the key's newer messages. A call that
+    has failed is safe to repeat.
 
     Args:
         topic: The name of the queue's topic.
@@ -1207,8 +1209,9 @@ class Admin:
         id: Only the message with this ID, such as `emails-0-17`.
         before: Only messages before these offsets, such as those that a dry run has counted. Other
             partitions are left out.
-        reorder_keys: In an ordered queue, also redrive the messages that have expired or that retention
-            has deleted from their topic. They run concurrently with newer messages of their keys.
+        reorder_keys: In an ordered queue, also redrive the messages that have expired, that retention
+            has deleted, or whose keys have moved to added partitions. They run concurrently with newer
+            messages of their keys.
         dry_run: Count the messages without changing anything.
         timeout: Seconds to wait. `None` uses the client's timeout.
 

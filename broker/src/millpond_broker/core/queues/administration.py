@@ -180,7 +180,7 @@ def describe(
             for name, worker in table.workers.items()
         ],
         reasons=_count_reasons(progress) if end != 0 else {},
-        finished=progress.finished.count,
+        finished=progress.finished.count if table.is_closed else 0,
         is_full=table.is_full,
         has_begun=not table.is_new,
         dead_here=dead_here,
@@ -317,9 +317,7 @@ def ended_state(table: LeaseTable, offset: int) -> State | None:
     """Return SETTLED, or DEAD for a dead letter that can be redriven; None if the record is open."""
     changes = table.changes
     steps = list(table.changes.unstored_steps())
-    if offset in table.progress.finished:
-        return State.SETTLED
-    if any(offset in part for step in steps for part in step.finished):
+    if table.is_closed and not _unfinished(table, OffsetSet([(offset, offset + 1)])):
         return State.SETTLED
     if any(offset in step.reopened for step in steps):
         return None
@@ -338,15 +336,20 @@ def change(
     now: float,
     *,
     count_hidden: Callable[[int, int], int] = _no_hidden_offsets,
+    is_redrive: bool = False,
 ) -> None:
     """Settle records regardless of who holds them, and reopen settled ones.
 
     Records to which the change does not apply are skipped. `caller` gets a `Changed` once this is stored.
-    `count_hidden`: as in `describe`.
+    `count_hidden`: as in `describe`. `is_redrive`: reopen a message only once for each of its deaths.
     """
     settled = _settle(table, OffsetSet(settle))
-    reopened = sum(end - start - count_hidden(start, end) for start, end in _reopen(table, OffsetSet(reopen)))
-    table.changes.answer_when_stored(Changed(caller, settled, reopened))
+    asked = OffsetSet(reopen)
+    reopened = _reopen(table, _unfinished(table, asked) if is_redrive or table.is_closed else asked)
+    if is_redrive and reopened:
+        table.changes.mark_redriven(reopened, table.log_start)
+    count = sum(end - start - count_hidden(start, end) for start, end in reopened)
+    table.changes.answer_when_stored(Changed(caller, settled, count))
     table.records.look_ahead(now)
 
 
@@ -500,7 +503,7 @@ def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
 
 
 def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
-    """Leave out the dead letters that are finished, even if that is not stored yet."""
+    """Leave out the records that are finished, even if that is not stored yet."""
     unfinished = OffsetSet(part for each in records for part in table.progress.finished.missing(*each))
     for part in (each for step in table.changes.unstored_steps() for each in step.finished):
         unfinished.discard(*part)
@@ -520,8 +523,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> OffsetSet:
         return records
     if table.is_closed:
         _settle_up_to(table, max(part.end for part in records))
-    unfinished = _unfinished(table, records)
-    reopened = OffsetSet(part for asked in unfinished for part in progress.settled_in(*asked))
+    reopened = OffsetSet(part for asked in records for part in progress.settled_in(*asked))
     being_reopened = [step.reopened for step in changes.unstored_steps()]
     repeated = [part for settled in reopened for others in being_reopened for part in others.within(*settled)]
     for part in repeated:

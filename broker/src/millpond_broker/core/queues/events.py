@@ -79,6 +79,7 @@ class ProgressExtended(NamedTuple):
     """The offsets among `are_out` that are part of a transaction. The next two fields name each one's."""
     producer_ids: tuple[int, ...] = ()
     epochs: tuple[int, ...] = ()
+    finished_from: int = 0
 
 
 class ProgressMarked(NamedTuple):

@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
-from millpond.wire.ranges import Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.coordination import Decision, Event, SnapshotRule
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.deferred.store import Piece
@@ -362,6 +362,8 @@ class QueueMachine:
         if request.history is not None:
             truncated_from = _lost_from(request.key, stored, request.history)
         progress = stored.progress.copy()
+        if not progress.is_closed:  # a redriven message may die again before a backup has read its letters
+            progress.finished = OffsetSet()
         if truncated_from is not None:
             progress.truncate_from(truncated_from)
             # Otherwise later letters would count among those that are on their way (rule 60).
@@ -576,6 +578,7 @@ def changed(key: Key, step: int, change: Change) -> list[Event]:
         joined=tuple(offset for offset, joined in zip(offsets, transactions, strict=True) if joined),
         producer_ids=tuple(producer_id for producer_id, _ in filter(None, transactions)),
         epochs=tuple(epoch for _, epoch in filter(None, transactions)),
+        finished_from=change.finished_from,
     )
     if extended != e.ProgressExtended(*key):
         events.append(extended)
@@ -696,6 +699,7 @@ def _with_extended_fields(change: Change, extended: e.ProgressExtended) -> Chang
         expired=extended.expired,
         dead=tuple(zip(extended.dead_reasons, extended.dead_counts, strict=True)),
         is_closed=extended.is_closed,
+        finished_from=extended.finished_from,
     )
 
 

@@ -88,6 +88,7 @@ class Step:
     is_urgent: bool = False
     """Whether a worker may be idle until the step is stored."""
     moves: list[Move] = field(default_factory=list)
+    finished_from: int = 0
 
     def __bool__(self) -> bool:
         """Whether the step has to be stored."""
@@ -145,6 +146,7 @@ class Step:
             tuple(self.dead.items()),
             self.is_closed,
             moves=tuple(self.moves),
+            finished_from=self.finished_from,
         )
 
 
@@ -249,6 +251,13 @@ class PendingChanges:
         """Let settled records be leased again (rule Q10)."""
         self.pending.reopened.add(*records)
         self.never_ran.clear()  # some of those may run now
+
+    def mark_redriven(self, records: OffsetSet, log_start: int) -> None:
+        """Let no later redrive reopen these messages, unless they die again (rule Q10). Drop the marks of
+        deleted messages, which bounds their number.
+        """
+        self.pending.finished += records
+        self.pending.finished_from = log_start
 
     def undo_reopening(self, records: Range) -> None:
         """Take records out of what the next step reopens. A step reopens last, which would undo its

@@ -161,7 +161,7 @@ class Change(NamedTuple):
     reopened: Sequence[Range] = ()
     """Settled records to be leased again (rule Q10)."""
     finished: Sequence[Range] = ()
-    """Dead letters that the group has dealt with, which cannot be reopened."""
+    """Adds to `Progress.finished`."""
     expired: int = 0
     """How many of the settled records were past their time to live."""
     dead: Sequence[tuple[str, int]] = ()
@@ -180,6 +180,8 @@ class Change(NamedTuple):
     """Only in a whole copy of a state: pages of deferred records. The copy lists these records as settled
     first, and the pages turn them into deferred ones.
     """
+    finished_from: int = 0
+    """Removes the records before this offset from `Progress.finished`."""
 
 
 @dataclass(slots=True)
@@ -198,7 +200,9 @@ class Progress:
     reopened: OffsetSet = field(default_factory=OffsetSet)
     """Records that were reopened, and have not been given a ticket since."""
     finished: OffsetSet = field(default_factory=OffsetSet)
-    """If `is_closed`: the dead letters that the group has dealt with, which cannot be reopened."""
+    """The records that no redrive may reopen (rule Q10). If `is_closed`, these are the dead letters that the
+    group has dealt with. Otherwise they are the messages that were redriven, and have not died since.
+    """
     expired: int = 0
     """How many records were settled because they were past their time to live."""
     dead: dict[str, int] = field(default_factory=dict)
@@ -230,6 +234,8 @@ class Progress:
                     self.slots[offset] = entry.limit.key
                     self.taken[entry.limit.key] += 1
                 self.reopened.discard(offset, offset + 1)
+                if entry.is_dead:
+                    self.finished.discard(offset, offset + 1)
         for start, end in change.settled:
             self.passed.add(max(start, self.head), end)
             self.reopened.discard(start, end)
@@ -242,6 +248,8 @@ class Progress:
         self.expired += change.expired
         for reason, count in change.dead:
             self._count_dead_letters(reason, count)
+        if change.finished_from:
+            self.finished.discard(0, change.finished_from)
         for part in change.finished:
             self.finished.add(*part)
         for part in change.reopened:

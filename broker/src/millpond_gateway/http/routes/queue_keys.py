@@ -53,10 +53,8 @@ async def list_blocked_keys(gateway: Gateway, call: HttpCall) -> BlockedKeys:
     wanted: PageOfBlocked = call.query
     reached = {} if wanted.after is None else decode_cursor(wanted.after, Offsets)
     found = await admin.blocked_keys(topic, group, limit=wanted.limit, after=flatten_offsets(reached))
-    for each in found:
-        offsets = reached.setdefault(each.partition.topic, {})
-        number = each.partition.partition
-        offsets[number] = max(each.offset + 1, offsets.get(number, 0))
+    for each in found:  # each partition's are in the order of their offsets
+        reached.setdefault(each.partition.topic, {})[each.partition.partition] = each.offset + 1
     is_last = len(found) < wanted.limit
     return BlockedKeys(
         keys=list(map(blocked_key_of, found)), next=None if is_last else encode_opaque(reached)

@@ -168,8 +168,8 @@ class ChosenById(Chosen, kw_only=True, forbid_unknown_fields=True):
 ReorderKeys = Annotated[
     bool,
     msgspec.Meta(
-        description="In an ordered queue, also redrive dead letters whose originals were deleted."
-        " They do not wait for their keys."
+        description="In an ordered queue, also run the messages that cannot wait for their keys,"
+        " since their originals were deleted or their keys have moved to added partitions."
     ),
 ]
 
@@ -193,6 +193,7 @@ class Replayed(OfKey, kw_only=True, forbid_unknown_fields=True):
 
     since: Time
     until: Time | None = None
+    reorder_keys: ReorderKeys = False
     dry_run: bool = False
 
 
@@ -429,7 +430,13 @@ async def replay(gateway: Gateway, call: HttpCall) -> Changed:
     assert since is not None, "the parameter is required"
     until = milliseconds_of(wanted.until, "until")
     count = await admin.replay(
-        topic, group, since=since, until=until, keys=wanted.keys, dry_run=wanted.dry_run
+        topic,
+        group,
+        since=since,
+        until=until,
+        keys=wanted.keys,
+        reorder_keys=wanted.reorder_keys,
+        dry_run=wanted.dry_run,
     )
     return Changed(count=count)
 

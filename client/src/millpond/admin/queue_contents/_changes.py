@@ -80,8 +80,8 @@ class QueueChanges(QueueRedrive):
 
         Without filters, all of the queue's dead letters are redriven. Nothing is copied, and other groups do
         not receive them. A message that fails permanently again becomes a dead letter again. In an
-        ordered queue, a redriven message takes its key's turn, before the key's newer messages. If the call
-        fails there, repeating it can run a message twice.
+        ordered queue, a redriven message takes its key's turn, before the key's newer messages. A call that
+        has failed is safe to repeat.
 
         Args:
             topic: The name of the queue's topic.
@@ -94,8 +94,9 @@ class QueueChanges(QueueRedrive):
             id: Only the message with this ID, such as `emails-0-17`.
             before: Only messages before these offsets, such as those that a dry run has counted. Other
                 partitions are left out.
-            reorder_keys: In an ordered queue, also redrive the messages that have expired or that retention
-                has deleted from their topic. They run concurrently with newer messages of their keys.
+            reorder_keys: In an ordered queue, also redrive the messages that have expired, that retention
+                has deleted, or whose keys have moved to added partitions. They run concurrently with newer
+                messages of their keys.
             dry_run: Count the messages without changing anything.
             timeout: Seconds to wait. `None` uses the client's timeout.
 

@@ -23,6 +23,10 @@ from millpond.wire.records.record import TopicPartition
 
 LETTERS: Final = 1000
 """How many dead letters are read at a time, together with their messages."""
+REORDER_REMEDY: Final = (
+    "Leave them out with `since`, or pass reorder_keys=True (--reorder-keys) to let them run concurrently"
+    " with newer messages of their keys"
+)
 
 
 class QueueRedrive(QueueSearch):
@@ -38,7 +42,8 @@ class QueueRedrive(QueueSearch):
         in_turn: list[calls.Seen] = []
         messages = defaultdict[TopicPartition, list[int]](list)
         for key, letters in by_partition.items():
-            ttl_ms = await self._ttl_if_ordered(group, key, deadline)
+            source = key.topic.removesuffix(DEAD_LETTERS)
+            ttl_ms = None if source == key.topic else await self._ttl_if_ordered(source, group, deadline)
             if ttl_ms is None:
                 in_place += letters
                 continue
@@ -54,6 +59,7 @@ class QueueRedrive(QueueSearch):
                 for message in runnable.values():
                     messages[TopicPartition(message.topic, message.partition)].append(message.offset)
         # A letter is discarded only once its message is reopened, so a failure in between loses nothing.
+        # The leader remembers what it has reopened, so a repetition doubles nothing.
         ranges = {key: ranges_of(offsets) for key, offsets in messages.items()}
         await calls.change(connection, group, ranges, deadline, reopen=True, replaces_letters=True)
         count = await calls.change_seen(
@@ -61,14 +67,20 @@ class QueueRedrive(QueueSearch):
         )
         return count + await calls.change_seen(connection, group, in_place, deadline, reopen=True)
 
-    async def _ttl_if_ordered(self, group: str, letters: TopicPartition, deadline: Deadline) -> float | None:
-        """Return the time to live of the queue that has these dead letters, or None if it has no order."""
-        source = letters.topic.removesuffix(DEAD_LETTERS)
-        if source == letters.topic or is_queue_of_app(source) or source not in self._connection.view.topics:
+    async def _ttl_if_ordered(self, topic: str, group: str, deadline: Deadline) -> float | None:
+        """Return a queue's time to live, or None if it has no order."""
+        if is_queue_of_app(topic) or topic not in self._connection.view.topics:
             return None
-        ends = dict.fromkeys(self._partitions_of([source]), 0)
+        ends = dict.fromkeys(self._partitions_of([topic]), 0)
         described = (await calls.describe(self._connection, group, ends, deadline)).values()
         return next((it.ttl_ms or math.inf for it in described if it.ordered), None)
+
+    def _has_moved(self, place: TopicPartition, key: bytes | None) -> bool:
+        """Whether the newer messages of a key go to another partition, since its topic has grown."""
+        topic = self._connection.view.topics[place.topic]
+        if key is None or topic.config.get("has_grown") != "true":
+            return False
+        return topic.partition_for(key) != place.partition
 
     async def _still_dead(
         self, group: str, key: TopicPartition, letters: Sequence[calls.Seen], deadline: Deadline
@@ -81,7 +93,7 @@ class QueueRedrive(QueueSearch):
     async def _runnable_messages(
         self, letters: Sequence[Stored], ttl_ms: float, deadline: Deadline
     ) -> dict[int, Stored]:
-        """Return the messages that are still stored and have not expired, by their letters' offsets."""
+        """Return the messages that can take their keys' turns, by their letters' offsets."""
         copies = {letter.offset: revived(letter) for letter in letters}
         offsets = defaultdict[TopicPartition, set[int]](set)
         for copy in copies.values():
@@ -91,15 +103,14 @@ class QueueRedrive(QueueSearch):
             (*key, message.offset, message.key, message.value)
             for key, of_partition in offsets.items()
             for message in await self._read_records(key, sorted(of_partition), deadline)
-            if _expires_ms(message, ttl_ms) > now_ms
+            if _expires_ms(message, ttl_ms) > now_ms and not self._has_moved(key, message.key)
         }
         return {at: it for at, it in copies.items() if (*it[:3], it.key, it.value) in stored}
 
 
 _CANNOT_TAKE_TURN: Final = (
-    "nothing was redriven: the queue has an order, and some of these messages have expired or were deleted "
-    "from their topic, so they cannot take their keys' turns. Leave them out with `since`, or pass "
-    "reorder_keys=True (--reorder-keys) to let them run concurrently with newer messages of their keys"
+    "nothing was redriven: the queue has an order, and some of these messages cannot take their keys' turns,"
+    " since they have expired or were deleted, or added partitions have moved their keys. " + REORDER_REMEDY
 )
 
 
