@@ -1,4 +1,4 @@
-"""Lists and prints the blocked and paused keys of a work queue, for `millpond queue`."""
+"""`millpond queue keys`, and the display of blocked and paused keys."""
 
 from __future__ import annotations
 
@@ -6,8 +6,16 @@ from collections.abc import AsyncIterator, Iterable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
+import click
+
+from millpond.cli.app import Command
 from millpond.cli.output import print_table
+from millpond.cli.queues.options import (
+    OF_GROUP,
+    with_queue,
+)
 from millpond.cli.records import json_of
+from millpond.cli.session import CommonOptions, common
 
 if TYPE_CHECKING:
     from millpond.client import Client
@@ -15,6 +23,46 @@ if TYPE_CHECKING:
 
 PAGE_KEYS: Final = 1000
 """How many keys are requested at a time."""
+
+
+@click.command("keys", cls=Command)
+@click.argument("topic")
+@OF_GROUP
+@click.option("--blocked", is_flag=True, help="Only blocked keys.")
+@click.option("--paused", is_flag=True, help="Only paused keys.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most N keys.  [default: all]")
+@common
+def list_keys(
+    common: CommonOptions, topic: str, *, group: str | None, blocked: bool, paused: bool, limit: int | None
+) -> None:
+    """List the blocked keys of an ordered queue, and then its paused keys.
+
+    A blocked key's first message waits for its `retry`, a `delay` that a worker asked for, a rate or
+    concurrency `limit`, or an `operator` after a permanent failure. A paused key waits for `resume`. A key
+    that is both is listed twice.
+
+    Examples:
+      millpond queue keys webhooks
+      millpond queue keys webhooks --paused -o json | jq -r .key
+    """
+    kinds = [(blocked_keys, blocked), (paused_keys, paused)]
+    listings = [listing for listing, is_chosen in kinds if is_chosen or not (blocked or paused)]
+
+    async def work(client: Client, group: str) -> list[tuple[str, dict[str, Any]]]:
+        found = []
+        for listing in listings:
+            async for key in listing(client, topic, group):
+                found.append((group, key))
+                if len(found) == limit:
+                    return found
+        return found
+
+    keys = with_queue(common, topic, group, work)
+    if common.as_objects:
+        for _, key in keys:
+            common.print_object(key)
+    else:
+        print_keys(keys)
 
 
 def blocked_object(fields: dict[str, Any]) -> dict[str, Any]:
@@ -33,7 +81,7 @@ async def blocked_keys(client: Client, topic: str, group: str) -> AsyncIterator[
     after: dict[TopicPartition, int] = {}
     while page := await client.admin.blocked_keys(topic, group, limit=PAGE_KEYS, after=after):
         for each in page:
-            after[each.partition] = max(each.offset + 1, after.get(each.partition, 0))
+            after[each.partition] = each.offset + 1
             yield blocked_object(vars(each))
 
 

@@ -1,0 +1,1 @@
+"""The subcommands of `millpond queue`, which `commands/queue.py` assembles."""
