@@ -304,6 +304,7 @@ NOT_STORED = {
         lambda it: len(it["rows"]),
     ),
     "string": (Cart, lambda it: setattr(it, "note", "gift"), lambda it: it.note.upper()),
+    "string in a formatted list": (Cart, lambda it: it.add(f"book {it.total}"), lambda it: f"{it.items}"),
 }
 
 
@@ -352,6 +353,19 @@ def test_a_literal_of_an_objects_own_method_is_restored_without_being_stored(app
 
     assert body.enqueue().result()
     assert b"closed" not in stored
+
+
+def test_a_literal_of_an_objects_method_is_restored_in_its_containers(app):
+    class Client:
+        def __init__(self):
+            self.headers = {}
+
+        def prepare(self):
+            self.headers["Accept"] = "text/csv"
+
+    assert (
+        passes_of(app, Client, lambda it: it.prepare(), lambda it: it.headers["Accept"]) == ["text/csv"] * 2
+    )
 
 
 def test_an_objects_own_method_may_keep_its_argument(app):

@@ -164,7 +164,8 @@ class Snapshot:
             return Part(path=(names[0],))
         if holder.hides_strings and any(_strings_in(value, self._known)):
             mark = mark_of(value)
-            is_literal = type(value) is str and literals_of(self._call, holder.value, mark) == {value}
+            holders = [it.value for it in holder.line]
+            is_literal = type(value) is str and literals_of(self._call, holders, mark) == {value}
             return Part(literal=mark) if is_literal else Part(lost=_OF_CLIENT)
         if not self._has_shared_part(value):
             part = _value_part(value)

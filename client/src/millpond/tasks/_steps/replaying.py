@@ -48,8 +48,8 @@ class Replay:
         self._labelled: dict[Path, dict[int | str, object]] = {(): arguments}
         self._shared: dict[int, object] = {}
         """By their `Part.number`."""
-        self._holder: object = None
-        """The object that is being changed."""
+        self._path: Path = ()
+        """That of the object that is being changed."""
         for change in self._changes:
             if type(arguments.get(change.path[0])).__name__ != change.argument:
                 why = f"it has changed a {change.argument}, which is no longer passed in the same place"
@@ -85,7 +85,7 @@ class Replay:
                 value = self._find(change.path)
                 self._read(change.path)
                 if value is not ABSENT and not change.is_result and (form := form_of(type(value))):
-                    self._holder = value
+                    self._path = change.path
                     self._apply(change, value, form)
 
     def _apply(self, change: Change, value: object, form: Form) -> None:
@@ -172,7 +172,8 @@ class Replay:
             found = self._find(part.path)
             return lose("the step no longer gets it") if found is ABSENT else found
         if part.literal:
-            literals = literals_of(self._call, self._holder, part.literal)
+            holders = [self._find(self._path[: at + 1]) for at in range(len(self._path))]
+            literals = literals_of(self._call, holders, part.literal)
             return literals.pop() if len(literals) == 1 else lose("the code no longer has that string")
         if part.lost:
             return lose(part.lost)
@@ -188,9 +189,8 @@ class Replay:
             contents.write(value, form, parts)  # other jobs may share the object
             self._stepper.refuse(f"{why}. {_ADVICE}")
 
-        return placeholder(
-            f"what step {self._entry.name!r} has put in a {type(value).__name__}", reason, refuse
-        )
+        what = f"what step {self._entry.name!r} has put in a {type(value).__name__}"
+        return placeholder(what, reason, refuse, may_be_shown=lambda: self._stepper.has_ended)
 
 
 def _identity(item: object) -> object:

@@ -14,9 +14,10 @@ _READS: Final = {*dis.hasname, *dis.hasconst}
 """The instructions that name an attribute, also as the string that `getattr` gets."""
 
 
-def literals_of(call: partial[Any], holder: object, mark: int) -> set[str]:
-    """Return the strings with this mark in the code of a step's function, and of the class of an object."""
-    members = (it for base in type(holder).__mro__ for it in vars(base).values() if type(it) is FunctionType)
+def literals_of(call: partial[Any], holders: list[object], mark: int) -> set[str]:
+    """Return the strings with this mark in the code of a step's function, and of these objects' classes."""
+    bases = (base for holder in holders for base in type(holder).__mro__)
+    members = (it for base in bases for it in vars(base).values() if type(it) is FunctionType)
     functions: list[Any] = [call.func, *members]
     found = [getattr(inspect.unwrap(it), "__code__", None) for it in functions]
     for it in found:  # which grows
