@@ -127,6 +127,7 @@ def test_a_rare_wild_body_sees_the_same_in_every_pass(seed):
     [
         pytest.param(8300149, id="an added child in a cancelled job"),
         pytest.param(9100033, id="an added sleep in a cancelled job"),
+        pytest.param(8500026, id="an added step in a cancelled job, whose other branches are further"),
         pytest.param(8300179, id="a send of another branch behind an added step"),
     ],
 )

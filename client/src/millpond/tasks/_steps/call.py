@@ -557,7 +557,8 @@ class StepCall:
         if not stepper.is_job_cancelled or stepper.undoing.is_in_block:
             return False
         is_added = stepper.path.is_added(self.name)
-        return not (is_added and not self.follows_refusal and stepper.skipped(self._latest_turn))
+        position = self._latest_turn if self.branch.is_body else stepper.path.position(self.branch.item)
+        return not (is_added and not self.follows_refusal and stepper.skipped(position))
 
     async def _raise_job_cancelled(self) -> Outcome:
         """Return an outcome with JobCancelled. The first one of a pass waits until all children have stopped:
