@@ -318,6 +318,7 @@ FENCES: Final = (
     Fence(
         "msgspec",
         (
+            "millpond_broker.core.metadata.snapshot",
             "millpond._serde.exact_decimals",
             "millpond._serde.older_records",
             "millpond._core.tables.stored_values",

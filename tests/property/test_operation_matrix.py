@@ -193,6 +193,14 @@ async def trim(client):
     return await removed_by(client, client.admin.trim_topic("jobs", before="end"))
 
 
+@row("erase", READY | WAITING | DEAD | DELAYED)
+async def erase(client):
+    keys = [label.encode() for label in STORED | DELAYED]
+    removed = await removed_by(client, client.admin.erase("jobs", keys=keys))
+    assert await read(client, *TOPICS) == set()
+    return removed
+
+
 @row("trim_topic", DEAD)
 async def trim_dead_letters(client):
     removed = await removed_by(client, client.admin.trim_topic("jobs.dlq", before="end"))

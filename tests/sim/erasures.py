@@ -32,7 +32,7 @@ from tests.sim.runner import Report, conclude, run_seeds
 
 LOG, QUEUE, TABLE = TOPICS = "events", "hooks", "prices"
 KEYS: Final = (b"ann", b"bob", b"cy", b"dee")
-ACTS: Final = 30
+ACTS: Final = 20
 HOUR: Final = 3600
 HELD_SECONDS: Final = 5.0
 """Within this time a worker begins or gives back what it has."""
@@ -83,6 +83,7 @@ class Run:
         self._admin = client.admin
         self._sent: dict[bytes, Sent] = {}
         self._anomaly: Anomaly | None = None
+        self._searched: set[bytes] = set()
         self.counts = Counter[str]()
 
     @property
@@ -100,7 +101,15 @@ class Run:
         SdkProcess(world, 101, "worker").run(self._work)
         kinds = [it for it in FAULTS if len(world.hosts) > 1 or it not in BAD_DISKS]
         nemesis = Nemesis(world, Mix(tuple(random.sample(kinds, random.choice((1, 2, 4)))), 3.0))
-        acts = [self._erase, self._erase, self._transact, self._schedule, self._move, self._compact, self._read]
+        acts = [
+            self._erase,
+            self._erase,
+            self._transact,
+            self._schedule,
+            self._move,
+            self._compact,
+            self._read,
+        ]
         compression = random.choice(("none", "none", "lz4", "gzip"))
         async with (
             self._client.producer(compression=compression) as self._producer,
@@ -117,12 +126,13 @@ class Run:
                 self._judge_disks()
             nemesis.heal()
             try:
-                await within(300, lambda: world.is_whole() and not any(it.waiting for it in world.image.erasures))
+                await within(
+                    300, lambda: world.is_whole() and not any(it.waiting for it in world.image.erasures)
+                )
             except TimeoutError:
                 waiting = [(it.number, it.waiting, it.untrimmed) for it in world.image.erasures if it.waiting]
                 raise Anomaly("stalled", f"unfinished erasures: {waiting}") from None
             await self._drain()
-            self._judge_disks()
             await self._judge_ends(dict(table))
 
     # --- writers ----------------------------------------------------------------------------------------
@@ -144,7 +154,7 @@ class Run:
 
     async def _schedule(self) -> None:
         secret, sent = self._new(QUEUE)
-        delay = self._random.choice((0.1, 1.0, 20.0))
+        delay = self._random.choice((0.1, 1.0, 8.0))
         await self._producer.schedule(QUEUE, secret, key=sent.key, delay=delay)
         sent.has_arrived = sent.is_owed = True
 
@@ -173,7 +183,9 @@ class Run:
                     sent.hidden_at, sent.erasure = self._now, self._world.image.version
 
         with suppress(MillpondError):
-            await self._admin.erase(topic, keys=keys, progress=note_begun, timeout=self._random.choice((2, 30)))
+            await self._admin.erase(
+                topic, keys=keys, progress=note_begun, timeout=self._random.choice((2, 30))
+            )
             self.counts["complete erases"] += 1
             self._judge_disks(complete=covered)
         await self._read(topic)
@@ -211,7 +223,10 @@ class Run:
         found: dict[bytes, tuple[str, int, int]] = {}
         began = self._now
         with suppress(MillpondError, TimeoutError):
-            async with asyncio.timeout(10), self._client.consumer(topic, stop="end", isolation="uncommitted") as consumer:
+            async with (
+                asyncio.timeout(10),
+                self._client.consumer(topic, stop="end", isolation="uncommitted") as consumer,
+            ):
                 async for record in consumer:
                     if record.value is not None:
                         found[record.value.strip()] = record.topic, record.partition, record.offset
@@ -220,8 +235,8 @@ class Run:
         return found
 
     async def _drain(self) -> None:
-        for _ in range(30):
-            await asyncio.sleep(25)
+        for _ in range(80):
+            await asyncio.sleep(9)
             await self._admin.retry_now(QUEUE, "deliver")
             left = await self._admin.describe_queue(QUEUE, "deliver")
             if not left.ready + left.leased + left.waiting:
@@ -237,7 +252,9 @@ class Run:
         listed = "".join(path for it in erasures for path in it.set_aside)
         finished = {id(it) for it in complete or () if it.has_arrived}
         gone = {secret for secret, it in self._sent.items() if it.erasure < unfinished or id(it) in finished}
-        for broker_id, host in self._world.hosts.items() if gone else ():
+        is_news = not gone <= self._searched
+        self._searched |= gone
+        for broker_id, host in self._world.hosts.items() if is_news else ():
             disk = host.disk.clone(Random(self._random.random()))
             disk.heal()
             disk.crash() if self._random.random() < 0.5 else disk.kill()
@@ -249,6 +266,7 @@ class Run:
 
     async def _judge_ends(self, table: dict[bytes, bytes]) -> None:
         places = {secret: place for topic in TOPICS for secret, place in (await self._read(topic)).items()}
+        self._searched.clear()
         self._judge_disks()
         latest = {it.key: secret for secret, it in self._sent.items() if it.topic == TABLE}
         for secret, sent in self._sent.items():

@@ -23,6 +23,7 @@ from millpond.v1 import (
     activity_pb2,
     admin_pb2,
     backup_pb2,
+    erasures_pb2,
     errors_pb2,
     events_pb2,
     fetch_pb2,
@@ -72,6 +73,7 @@ MODULES: Final = (
     activity_pb2,
     admin_pb2,
     backup_pb2,
+    erasures_pb2,
     events_pb2,
     fetch_pb2,
     groups_pb2,
@@ -186,6 +188,16 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "ActivityService/Measure": lambda _: activity_pb2.MeasureRequest(with_topics=True, with_queues=True),
     "ActivityService/ReadHistory": lambda _: activity_pb2.ReadHistoryRequest(),
     "ActivityService/MeasureLoad": lambda _: activity_pb2.MeasureLoadRequest(),
+    "ErasureService/Count": lambda made: erasures_pb2.ErasedKeys(topic_id=made.topic_id, keys=[b"k"]),
+    "ErasureService/CancelScheduled": lambda made: erasures_pb2.EraseScheduledRequest(
+        topic_ids=[made.topic_id], keys=[b"k"]
+    ),
+    "ErasureService/Prepare": lambda made: erasures_pb2.ErasedKeys(topic_id=made.topic_id, keys=[b"k"]),
+    "ErasureService/ForgetReasons": lambda made: erasures_pb2.ForgetReasonsRequest(topic_id=made.topic_id),
+    "ErasureService/Begin": lambda made: erasures_pb2.BeginErasureRequest(
+        topics=[erasures_pb2.ErasedTopic(topic_id=made.topic_id)]
+    ),
+    "ErasureService/List": lambda made: erasures_pb2.ListErasuresRequest(topic_id=made.topic_id),
     "EventService/ListEvents": lambda _: events_pb2.ListEventsRequest(partitions_max=100),
     "GroupService/Join": lambda _: groups_pb2.MemberRequest(
         request_id=1, join=groups_pb2.JoinGroup(group="acme.readers", member_id="m", topics=[TOPIC])

@@ -13,12 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond.wire.erasures import DIGEST_BYTES, KEYS_MAX, SALT_BYTES
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedLog, RecordErasureTrims
-from millpond_broker.core.metadata.erasures import SET_ASIDE_MAX
-from millpond_broker.core.metadata.image import Erasure
+from millpond_broker.core.metadata.erasures import SET_ASIDE_MAX, WEIGHT_MAX, weight_of
+from millpond_broker.core.metadata.image import Erasure, MetadataImage
 from millpond_broker.metadata.mapper import escaped
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -73,7 +74,8 @@ class Eraser:
             tasks.create_task(self._repeat(self._erase), name="erasures")
 
     async def begin(self, command: BeginErasure) -> int:
-        """Store an erasure, and return its number. Raises as `Metadata.propose`."""
+        """Store an erasure, and return its number. Raises InvalidRequest, and as `Metadata.propose`."""
+        _check_beginning(self._metadata.image, command)
         number = await self._metadata.propose(command)
         assert isinstance(number, int), "the result is the command's index"
         return number
@@ -203,6 +205,20 @@ class Eraser:
         )
         await self._metadata.propose(
             ConfirmErasure(erasure.number, self._broker_id, records, progress.rewritten_bytes, set_aside)
+        )
+
+
+def _check_beginning(image: MetadataImage, command: BeginErasure) -> None:
+    key_count, rest = divmod(len(command.digests), DIGEST_BYTES)
+    if rest or not 1 <= key_count <= KEYS_MAX or len(command.salt) != SALT_BYTES:
+        raise InvalidRequest(reason=f"an erasure needs a salt, and the digests of 1 to {KEYS_MAX} keys")
+    if not command.topics or len({it.topic_id for it in command.topics}) < len(command.topics):
+        raise InvalidRequest(reason="an erasure needs topics, and each of them once")
+    if not all(it.ends for it in command.topics):
+        raise InvalidRequest(reason="an erasure needs an end for each partition")
+    if key_count + sum(weight_of(it) for it in image.erasures if it.waiting) > WEIGHT_MAX:
+        raise InvalidRequest(
+            reason="too many erasures are unfinished; wait for them, and start or forget the stopped brokers"
         )
 
 

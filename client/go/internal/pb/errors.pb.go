@@ -93,6 +93,7 @@ const (
 	ErrorCode_ERROR_CODE_JOB_FAILED                       ErrorCode = 59
 	ErrorCode_ERROR_CODE_CLUSTER_READ_ONLY                ErrorCode = 60
 	ErrorCode_ERROR_CODE_MIRROR_FENCED                    ErrorCode = 61
+	ErrorCode_ERROR_CODE_ERASURE_INCOMPLETE               ErrorCode = 62
 )
 
 // Enum value maps for ErrorCode.
@@ -160,6 +161,7 @@ var (
 		59: "ERROR_CODE_JOB_FAILED",
 		60: "ERROR_CODE_CLUSTER_READ_ONLY",
 		61: "ERROR_CODE_MIRROR_FENCED",
+		62: "ERROR_CODE_ERASURE_INCOMPLETE",
 	}
 	ErrorCode_value = map[string]int32{
 		"ERROR_CODE_UNSPECIFIED":                      0,
@@ -224,6 +226,7 @@ var (
 		"ERROR_CODE_JOB_FAILED":                       59,
 		"ERROR_CODE_CLUSTER_READ_ONLY":                60,
 		"ERROR_CODE_MIRROR_FENCED":                    61,
+		"ERROR_CODE_ERASURE_INCOMPLETE":               62,
 	}
 )
 
@@ -328,7 +331,7 @@ const file_millpond_v1_errors_proto_rawDesc = "" +
 	"\n" +
 	"FactsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*\xd2\x0f\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*\xf5\x0f\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18ERROR_CODE_UNKNOWN_TOPIC\x10\x01\x12\x1b\n" +
@@ -392,7 +395,8 @@ const file_millpond_v1_errors_proto_rawDesc = "" +
 	"\x1cERROR_CODE_INVALID_ARGUMENTS\x10:\x12\x19\n" +
 	"\x15ERROR_CODE_JOB_FAILED\x10;\x12 \n" +
 	"\x1cERROR_CODE_CLUSTER_READ_ONLY\x10<\x12\x1c\n" +
-	"\x18ERROR_CODE_MIRROR_FENCED\x10=b\x06proto3"
+	"\x18ERROR_CODE_MIRROR_FENCED\x10=\x12!\n" +
+	"\x1dERROR_CODE_ERASURE_INCOMPLETE\x10>b\x06proto3"
 
 var (
 	file_millpond_v1_errors_proto_rawDescOnce sync.Once

@@ -707,7 +707,9 @@ type Topic struct {
 	Replicas   uint32       `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	MinInsync  uint32       `protobuf:"varint,5,opt,name=min_insync,json=minInsync,proto3" json:"min_insync,omitempty"`
 	// Every setting with its effective value. -1: no limit.
-	Config        map[string]string `protobuf:"bytes,6,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Config map[string]string `protobuf:"bytes,6,rep,name=config,proto3" json:"config,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The number of the latest erasure that covers the topic. 0: none.
+	LastErasure   uint64 `protobuf:"varint,7,opt,name=last_erasure,json=lastErasure,proto3" json:"last_erasure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -782,6 +784,13 @@ func (x *Topic) GetConfig() map[string]string {
 		return x.Config
 	}
 	return nil
+}
+
+func (x *Topic) GetLastErasure() uint64 {
+	if x != nil {
+		return x.LastErasure
+	}
+	return 0
 }
 
 type Partition struct {
@@ -959,7 +968,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\aversion\x18\x06 \x01(\tR\aversion\x12\x14\n" +
 	"\x05voter\x18\a \x01(\bR\x05voter\x12\x18\n" +
 	"\aleaving\x18\b \x01(\bR\aleaving\x12\x18\n" +
-	"\x05start\x18\t \x01(\x06B\x020\x01R\x05start\"\x9c\x02\n" +
+	"\x05start\x18\t \x01(\x06B\x020\x01R\x05start\"\xbf\x02\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\fR\atopicId\x126\n" +
@@ -969,7 +978,8 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\breplicas\x18\x04 \x01(\rR\breplicas\x12\x1d\n" +
 	"\n" +
 	"min_insync\x18\x05 \x01(\rR\tminInsync\x126\n" +
-	"\x06config\x18\x06 \x03(\v2\x1e.millpond.v1.Topic.ConfigEntryR\x06config\x1a9\n" +
+	"\x06config\x18\x06 \x03(\v2\x1e.millpond.v1.Topic.ConfigEntryR\x06config\x12!\n" +
+	"\flast_erasure\x18\a \x01(\x04R\vlastErasure\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9d\x02\n" +

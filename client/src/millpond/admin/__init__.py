@@ -36,11 +36,11 @@ from millpond._transport.admin.offsets import (
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection.connection import Connection
+from millpond.admin._erasures import ErasureAdmin
 from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
 from millpond.admin.demand import DemandAdmin
-from millpond.admin.erasures import ErasureAdmin
 from millpond.admin.events import EventAdmin
 from millpond.admin.groups import GroupAdmin
 from millpond.admin.issuers import IssuerAdmin

@@ -9,7 +9,7 @@ from millpond.cli.output import counted, say
 from millpond.cli.session import CommonOptions, common_with
 
 if TYPE_CHECKING:
-    from millpond.admin.erasures import Erasure
+    from millpond.admin._erasures import Erasure
 
 ERASE_SECONDS: Final = 3600.0
 LINE_SECONDS: Final = 2.0

@@ -205,6 +205,29 @@ class Admin:
         UnknownPartition: The topic has no such partition.
     """
     erase = _as_blocking(asyncio_admin.Admin.erase)
+    """Erase all records with these keys from a topic, and from every broker's disk.
+
+    This covers the topic's priorities, dead letters, scheduled messages and failure reasons. Unfinished
+    messages are dropped. Other records keep their offsets, and the keys' later records are kept. In a
+    compacted topic, each key gets a tombstone. An interrupted call can be repeated.
+
+    Args:
+        topic: The name of an existing topic.
+        keys: The keys. One call for many keys takes little longer than a call for one.
+        dry_run: Count the records without changing anything.
+        progress: A function that is called regularly with the state of the erase.
+        timeout: Seconds to wait. Brokers read whole partitions, so this can take a long time.
+
+    Returns:
+        What was erased, or would be in a dry run.
+
+    Raises:
+        ErasureIncomplete: A broker is down, the timeout has passed, or files that were set aside may hold
+            the records. Readers no longer get the records, and the brokers finish by themselves.
+        InvalidRequest: The topic belongs to another topic or to an app, or a partition of a queue or a
+            table has no leader.
+        UnknownTopic: The topic does not exist.
+    """
     compact_topic = _as_blocking(asyncio_admin.Admin.compact_topic)
     """Compact a topic immediately.
 

@@ -47,7 +47,7 @@ def test_a_row_names_fields_that_the_request_has(method: str) -> None:
         if last:
             assert descriptor is not None
             field = descriptor.fields_by_name[last]
-            assert field.type == FieldDescriptor.TYPE_STRING or field.name == "topic_id"
+            assert field.type == FieldDescriptor.TYPE_STRING or field.name in ("topic_id", "topic_ids")
 
 
 def messages(descriptor: Descriptor, found: dict[str, Descriptor]) -> None:

@@ -73,6 +73,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         "topic reassign",
         "topic give-up",
         "topic trim",
+        "topic erase",
         "produce",
         "consume",
         "group list",

@@ -164,6 +164,7 @@ def test_an_error_of_a_send_says_whether_the_record_may_be_in_the_log() -> None:
     unknown = {name for name, outcome in defaults.items() if outcome is Outcome.UNKNOWN}
     assert unknown == {
         "DeliveryTimeout",
+        "ErasureIncomplete",
         "InternalError",
         "NotEnoughReplicasAfterAppend",
         "OperationTimeout",

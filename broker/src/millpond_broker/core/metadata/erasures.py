@@ -7,8 +7,8 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import Final
 
-from millpond.wire.erasures import DIGEST_BYTES, KEYS_MAX, SALT_BYTES
-from millpond.wire.errors import InvalidRequest, UnknownTopic
+from millpond.wire.erasures import DIGEST_BYTES
+from millpond.wire.errors import UnknownTopic
 from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedLog, RecordErasureTrims
 from millpond_broker.core.metadata.image import Erasure, MetadataImage, TopicImage
 from millpond_broker.core.metadata.partition_transitions import with_clean_leader
@@ -27,11 +27,14 @@ def begin_erasure(image: MetadataImage, index: int, command: BeginErasure) -> tu
     """Store an erasure. The new leader epochs tell its records from later ones, and drop all that the
     leaders have derived from them.
     """
-    topics = _checked_topics(image, command)
+    for named in command.topics:
+        if named.topic_id not in image.topics:
+            raise UnknownTopic(topic=named.topic_id.hex())
+    topics = [image.topics[named.topic_id] for named in command.topics]
     logs = tuple(
-        ErasedLog(topic.topic_id, number, end, topic.partitions[number].leader_epoch)
+        ErasedLog(topic.topic_id, number, end, partition.leader_epoch)
         for topic, named in zip(topics, command.topics, strict=True)
-        for number, end in enumerate(named.ends)
+        for number, (partition, end) in enumerate(zip(topic.partitions, named.ends, strict=False))
     )
     internal = [image.topics[key] for key in command.internal_ids if key in image.topics]
     erasure = Erasure(
@@ -51,20 +54,6 @@ def begin_erasure(image: MetadataImage, index: int, command: BeginErasure) -> tu
     return with_topics(image, [_in_next_epoch(topic, index) for topic in topics]), Applied(index)
 
 
-def _checked_topics(image: MetadataImage, command: BeginErasure) -> list[TopicImage]:
-    key_count, rest = divmod(len(command.digests), DIGEST_BYTES)
-    if rest or not 1 <= key_count <= KEYS_MAX or len(command.salt) != SALT_BYTES:
-        raise InvalidRequest(reason=f"an erasure needs a salt, and the digests of 1 to {KEYS_MAX} keys")
-    if not command.topics or len({it.topic_id for it in command.topics}) < len(command.topics):
-        raise InvalidRequest(reason="an erasure needs topics, and each of them once")
-    for named in command.topics:
-        if named.topic_id not in image.topics:
-            raise UnknownTopic(topic=named.topic_id.hex())
-        if not 1 <= len(named.ends) <= len(image.topics[named.topic_id].partitions):
-            raise InvalidRequest(reason="an erasure needs an end for each partition")
-    return [image.topics[named.topic_id] for named in command.topics]
-
-
 def _in_next_epoch(topic: TopicImage, number: int) -> TopicImage:
     partitions = tuple(
         it if it.leader is None else with_clean_leader(it, it.leader, topic.min_insync_of(len(it.replicas)))
@@ -73,23 +62,20 @@ def _in_next_epoch(topic: TopicImage, number: int) -> TopicImage:
     return replace(topic, partitions=partitions, last_erasure=number)
 
 
-def _weight(erasure: Erasure) -> int:
+def weight_of(erasure: Erasure) -> int:
+    """Return what an erasure counts towards WEIGHT_MAX."""
     return len(erasure.digests) // DIGEST_BYTES + len(erasure.logs + erasure.trims + erasure.untrimmed)
 
 
 def _within_bound(erasures: list[Erasure]) -> tuple[Erasure, ...]:
-    """Drop the oldest finished erasures, as far as the others need their room. Raises InvalidRequest."""
-    excess = sum(map(_weight, erasures)) - WEIGHT_MAX
+    """Drop the oldest finished erasures, as far as the others need their room."""
+    excess = sum(map(weight_of, erasures)) - WEIGHT_MAX
     kept = []
     for erasure in erasures:
         if excess > 0 and not erasure.waiting:
-            excess -= _weight(erasure)
+            excess -= weight_of(erasure)
         else:
             kept.append(erasure)
-    if excess > 0:
-        raise InvalidRequest(
-            reason="too many erasures are unfinished; wait for them, and start or forget the stopped brokers"
-        )
     return tuple(kept)
 
 

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from millpond.admin import ClusterStatus, TopicDescription, TopicSetting
-from millpond.admin.erasures import ERASURE_SECONDS_MAX, Erasure
+from millpond.admin._erasures import ERASURE_SECONDS_MAX, Erasure
 from millpond.errors import InvalidRequest, Unauthenticated
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Partition, Seconds, TopicName
@@ -47,7 +47,7 @@ class ErasedKeys(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     keys: list[Text]
     dry_run: bool = False
-    timeout: Annotated[Seconds, msgspec.Meta(description="Seconds to wait for all brokers.")] = ERASURE_SECONDS_MAX
+    timeout: Annotated[Seconds, msgspec.Meta(description="Seconds to wait.")] = ERASURE_SECONDS_MAX
 
 
 class Topics(msgspec.Struct, kw_only=True):
@@ -152,7 +152,9 @@ OPERATIONS = (
         method="PATCH", path="/v1/topics/{topic}", run=alter_topic, body=TopicChange, answer=TopicDescription
     ),
     Operation(method="DELETE", path="/v1/topics/{topic}", run=delete_topic, status=204),
-    Operation(method="POST", path="/v1/topics/{topic}/erase", run=erase_keys, body=ErasedKeys, answer=Erasure),
+    Operation(
+        method="POST", path="/v1/topics/{topic}/erase", run=erase_keys, body=ErasedKeys, answer=Erasure
+    ),
     Operation(method="GET", path="/v1/topic-settings", run=topic_settings, answer=TopicSettings),
     Operation(method="GET", path="/v1/cluster", run=cluster, answer=ClusterStatus),
     Operation(method="GET", path="/readyz", run=ready, answer=Ready),

@@ -1,0 +1,188 @@
+"""Erasures on simulated brokers: the random simulation, its planted bugs, and rare cases (rules E1 to E5)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownTopic
+from millpond.wire.erasures import KEYS_MAX, Erasing
+from millpond_broker.coordinators.host import MachineHost
+from millpond_broker.replication.cleaner import Cleaner
+from tests.sim import erasures
+from tests.sim.cluster.process import DATA_DIR
+from tests.sim.cluster.script import play, state_of, within
+
+ANN, BOB = b"secret-00001", b"secret-00002"
+
+
+async def _nothing(*_given):
+    return None
+
+
+BUGS = {
+    "a broker confirms without a rewrite": ("on-disk", Cleaner, "erase", _nothing),
+    "coordinators keep their past": ("on-disk", MachineHost, "trim_obsolete", lambda *_: 0),
+    "readers get what is still on disk": ("erased-read", Erasing, "filtered", lambda _, batch, _start: batch),
+}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_erases_break_no_promise(seed):
+    assert erasures.run(seed)["complete erases"] > 0
+
+
+@pytest.mark.planted
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found(monkeypatch, begin_search, bug):
+    promise, owner, name, wrong = BUGS[bug]
+    monkeypatch.setattr(owner, name, wrong)
+    begin_search()
+    assert any(erasures.report_of(seed).anomaly == promise for seed in range(12))
+
+
+async def fill(client, **config):
+    await client.admin.create_topic("events", partitions=1, config=config)
+    async with client.producer() as producer:
+        await producer.send_many("events", [ANN, BOB, ANN], keys=[b"ann", b"bob", b"ann"])
+
+
+async def read(client, topic="events"):
+    async with client.consumer(topic, stop="end") as consumer:
+        return [(record.offset, record.value) async for record in consumer]
+
+
+def holders(world, secret=ANN):
+    """The brokers whose disks have a secret."""
+    hosts = world.hosts.items()
+    return [key for key, host in hosts if any(it == secret for _, it in erasures.secrets_on(host.disk))]
+
+
+def is_finished(world):
+    return not any(it.waiting for it in world.image.erasures)
+
+
+def test_a_dry_run_counts_and_a_repeated_erase_takes_the_later_records():
+    async def story(world, client):
+        await fill(client)
+        assert (await client.admin.erase("events", keys=[b"ann"], dry_run=True)).records == 2
+        assert holders(world) == [1, 2, 3]
+        assert (await client.admin.erase("events", keys=[b"ann", b"nobody"])).records == 2
+        assert holders(world) == []
+        async with client.producer() as producer:
+            await producer.send("events", b"later", key=b"ann")
+        assert await read(client) == [(1, BOB), (3, b"later")]
+        assert (await client.admin.erase("events", keys=[b"ann"])).records == 1
+        assert (await client.admin.erase("events", keys=[b"ann"])).rewritten_bytes == 0
+
+    play(story)
+
+
+def test_a_broker_that_was_down_erases_by_itself():
+    async def story(world, client):
+        await fill(client)
+        world.hosts[3].kill()
+        with pytest.raises(ErasureIncomplete):
+            await client.admin.erase("events", keys=[b"ann"])
+        assert (holders(world), await read(client)) == ([3], [(1, BOB)])
+        world.hosts[3].start()
+        await within(60, lambda: is_finished(world))
+        assert holders(world) == []
+
+    play(story)
+
+
+def test_a_broker_that_is_no_replica_any_more_is_waited_for():
+    async def story(world, client):
+        await fill(client)
+        away = state_of(world, "events").replicas[-1]
+        world.hosts[away].kill()
+        await client.admin.reassign("events", {0: sorted(set(world.hosts) - {away})}, wait=True)
+        with pytest.raises(ErasureIncomplete):
+            await client.admin.erase("events", keys=[b"ann"])
+        world.hosts[away].start()
+        await within(60, lambda: is_finished(world))
+        assert holders(world) == []
+
+    play(story, brokers=4)
+
+
+def test_an_open_transaction_that_has_scheduled_a_message_holds_up_the_erase():
+    async def story(world, client):
+        await fill(client)
+        async with client.producer(transactional_id="books") as producer:
+            await producer.schedule("events", ANN, key=b"ann", delay=3600, id="reminder")
+            async with producer.transaction():
+                for number in range(20):
+                    await producer.schedule("events", BOB, key=b"bob", delay=1, id=f"bob-{number}")
+                with pytest.raises(ErasureIncomplete):
+                    await client.admin.erase("events", keys=[b"ann"], timeout=10)
+        await within(60, lambda: is_finished(world))
+        await asyncio.sleep(5)
+        assert (holders(world), [value for _, value in await read(client)]) == ([], [BOB] * 21)
+
+    play(story)
+
+
+def test_other_dead_letters_keep_their_reasons():
+    async def story(world, client):
+        await fill(client)
+
+        async def handle(message):
+            message.reject(f"no mailbox {message.value.decode()}")
+
+        world.may_be_logged = lambda _message: True
+        async with client.worker("events", group="mail", stop="end") as worker:
+            await worker.run(handle)
+        assert (await client.admin.erase("events", keys=[b"ann"])).records == 4
+        (left,) = await client.admin.peek("events", "mail", state="dead")
+        assert (left.record.key, BOB.decode() in left.reason, holders(world)) == (b"bob", True, [])
+
+    play(story)
+
+
+def test_files_that_were_set_aside_are_listed_until_they_are_deleted():
+    async def story(world, client):
+        await fill(client)
+        disk = world.hosts[2].disk
+        segment = next(path for path, _ in erasures.secrets_on(disk) if path.suffix == ".log")
+        aside = DATA_DIR / "set-aside" / f"{segment.parent.name}.jsonl"
+        disk.make_directory(aside.parent)
+        disk.open(aside, create=True).close()
+        with pytest.raises(ErasureIncomplete) as caught:
+            await client.admin.erase("events", keys=[b"ann"])
+        assert str(aside) in caught.value.remaining
+        disk.unlink(aside)
+        await client.admin.erase("events", keys=[b"ann"])
+
+    play(story)
+
+
+def test_more_keys_than_one_erasure_takes():
+    keys = [b"customer-%d" % n for n in range(KEYS_MAX + 10)]
+
+    async def story(_world, client):
+        await fill(client)
+        assert (await client.admin.erase("events", keys=[*keys, b"ann", b"bob"])).records == 3
+
+    play(story, brokers=1, voters=1)
+
+
+def test_what_cannot_be_erased_is_rejected():
+    async def story(_world, client):
+        await fill(client)
+        async with client.producer() as producer:
+            await producer.send("events", ANN, key=b"ann", priority="high")
+        (part,) = [it.name for it in await client.admin.list_topics() if it.name.startswith("events.")]
+        for topic, keys, error in [
+            ("nothing", [b"ann"], UnknownTopic),
+            (part, [b"ann"], InvalidRequest),
+            ("__queues", [b"ann"], InvalidRequest),
+            *(("events", wrong, InvalidConfig) for wrong in ([], b"ann", "ann", ["ann"], [None])),
+        ]:
+            with pytest.raises(error):
+                await client.admin.erase(topic, keys=keys)
+        assert (await client.admin.erase("events", keys=[b"ann"])).records == 3
+
+    play(story, brokers=1, voters=1)
