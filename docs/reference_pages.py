@@ -178,6 +178,7 @@ PAGES: Final = (
         "These are methods of `client.admin`. Most are also on the [command line](../cli.md).",
         (
             Part("admin.Admin", ADMIN, title="Topics, brokers and offsets", own=True),
+            Part("admin._erasures.ErasureAdmin", ADMIN, title="Erasing keys", own=True),
             Part("admin.rebalance.RebalanceAdmin", ADMIN, title="Moving replicas"),
             Part("admin.transactions.TransactionAdmin", ADMIN, title="Transactions"),
             Part("admin.activity.ActivityAdmin", ADMIN, title="Overviews", own=True),

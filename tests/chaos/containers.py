@@ -42,22 +42,40 @@ shutil.rmtree("/var/lib/millpond/inventory")
 """Run in a container beside a broker that is not running, with its data."""
 _DIGEST: Final = """
 import hashlib, json, pathlib, struct, sys
-found = {}
+found, starts = {}, json.loads(sys.argv[2])
 for directory in pathlib.Path("/var/lib/millpond/partitions").glob(sys.argv[1]):
-    digest, end = hashlib.sha256(), 0
+    digest, end, name = hashlib.sha256(), 0, directory.name.rpartition("-")[0]
     for segment in sorted(directory.glob("*.log")):
         data, at = segment.read_bytes(), 0
         while len(data) - at >= 20:
             (length,) = struct.unpack_from(">i", data, at + 16)
             if length < 0:  # preallocated space
                 break
-            digest.update(data[at + 8 : at + 20 + length])
-            at, end = at + 20 + length, end + 1
-    found[directory.name.rpartition("-")[0]] = f"{end} batches, {digest.hexdigest()[:16]}"
+            if struct.unpack_from(">q", data, at + 8)[0] >= starts.get(name, 0):
+                digest.update(data[at + 8 : at + 20 + length])
+                end += 1
+            at += 20 + length
+    found[name] = f"{end} batches, {digest.hexdigest()[:16]}"
 print(json.dumps(found))
 """
 """Run beside a broker that runs: what its logs hold, but for the 8 bytes before each batch, which are its
 own."""
+_STARTS: Final = """
+import json, pathlib
+logs = pathlib.Path("/var/lib/millpond/partitions").glob("__*")
+firsts = {it.name.rpartition("-")[0]: min(it.glob("*.log"), default=None) for it in logs}
+print(json.dumps({name: int(first.stem) for name, first in firsts.items() if first}))
+"""
+"""Where the internal logs' segments begin. A trim removes whole segments, and those differ by replica."""
+_HOLDERS: Final = """
+import contextlib, json, pathlib, sys
+found = []
+for path in pathlib.Path("/var/lib/millpond").rglob("*"):
+    with contextlib.suppress(FileNotFoundError):
+        if path.is_file() and sys.argv[1].encode() in path.read_bytes():
+            found.append(str(path))
+print(json.dumps(found))
+"""
 
 
 class ChaosError(Exception):
@@ -218,9 +236,19 @@ class Containers:
 
     def logs_on_disk(self, pattern: str) -> dict[int, dict[str, str]]:
         """Return each broker's digest of each partition whose name matches a glob pattern."""
+        firsts = self._beside_brokers(_STARTS).values()
+        starts = {name: max(it.get(name, 0) for it in firsts) for each in firsts for name in each}
+        return self._beside_brokers(_DIGEST, pattern, json.dumps(starts))
+
+    def files_with(self, text: str) -> dict[int, list[str]]:
+        """Return each broker's files that contain a text."""
+        return self._beside_brokers(_HOLDERS, text)
+
+    def _beside_brokers(self, script: str, *arguments: str) -> dict[int, Any]:
+        """Run a script in each broker's container, and return the JSON that it prints."""
         found = {}
         for broker in BROKERS:
-            status, output = self._of(broker).exec_run(["python3", "-c", _DIGEST, pattern])
+            status, output = self._of(broker).exec_run(["python3", "-c", script, *arguments])
             assert isinstance(output, bytes), "asked for whole, not as a stream"
             if status:
                 raise ChaosError(f"the logs of broker {broker}: {output.decode(errors='replace')[-2000:]}")

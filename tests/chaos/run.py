@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Final
 import millpond
 from tests.chaos import jobs
 from tests.chaos.containers import ChaosError, Containers
+from tests.chaos.erasing import Erasing
 from tests.chaos.interrupts import interruptible
 from tests.chaos.judge import FRESH, differences
 from tests.chaos.nemesis import WHOLE_SECONDS_MAX, Nemesis
@@ -43,6 +44,7 @@ class Run:
         self._directory = directory
         self._workers = Workers(containers.bootstrap, topic, directory, options)
         self._observer = Observer(containers, topic)
+        self._erasing = None if options.running else Erasing(containers)
         self.timeline = Timeline(topic, MIN_INSYNC)
         self._began_at = time.monotonic()
         self._crashed = 0
@@ -84,12 +86,16 @@ class Run:
                 await client.admin.create_topic(
                     topic, partitions=partitions, replicas=3, min_insync=MIN_INSYNC
                 )
-        async with self._observing():
+        watching = [self._observer.run(), self._log_status()]
+        if not self._options.running:  # the timeline connects without credentials
+            watching.append(self.timeline.run(self._containers.bootstrap.split(",")))
+        async with self._beside(watching):
             for name, role in clients.items():
                 await self._workers.start(name, role)
             await self._first_acknowledgements()
             self._say(f"{len(clients)} clients started; injecting faults for {self._options.minutes:g} min")
-            await self.nemesis.run(time.monotonic() + self._options.minutes * 60)
+            async with self._beside([self._erasing.run()] if self._erasing else []):
+                await self.nemesis.run(time.monotonic() + self._options.minutes * 60)
             self.failures += self.nemesis.failures
             await self._finish()
 
@@ -128,6 +134,9 @@ class Run:
         self.failures += await self._workers.stop("order")
         await self._jobs_done()
         self.failures += await self._workers.stop()
+        if self._erasing is not None:
+            self._say(f"{self._erasing.summary()}; searching the disks")
+            self.failures += await self._erasing.failures()
         if self._options.plant_loss:
             self._say(f"planting a loss: deleting the last {LOST_BYTES} bytes of partition 0 on all brokers")
             await asyncio.to_thread(self._containers.lose_tail, f"{self._topic}-0", LOST_BYTES)
@@ -158,10 +167,7 @@ class Run:
         return found
 
     @asynccontextmanager
-    async def _observing(self) -> AsyncIterator[None]:
-        watching = [self._observer.run(), self._log_status()]
-        if not self._options.running:  # the timeline connects without credentials
-            watching.append(self.timeline.run(self._containers.bootstrap.split(",")))
+    async def _beside(self, watching: list[Coroutine[object, object, None]]) -> AsyncIterator[None]:
         tasks = [asyncio.create_task(watch) for watch in watching]
         try:
             yield
@@ -170,7 +176,7 @@ class Run:
                 task.cancel()
             for outcome in await asyncio.gather(*tasks, return_exceptions=True):
                 if isinstance(outcome, Exception):
-                    self.failures.append(f"the observer failed: {outcome!r}")
+                    self.failures.append(f"a task of the test failed: {outcome!r}")
 
     async def _log_status(self) -> None:
         with (self._directory / "status.log").open("w", buffering=1) as log:

@@ -178,7 +178,7 @@ def test_what_cannot_be_erased_is_rejected():
         for topic, keys, error in [
             ("nothing", [b"ann"], UnknownTopic),
             (part, [b"ann"], InvalidRequest),
-            ("__queues", [b"ann"], InvalidRequest),
+            ("__queues", [b"ann"], UnknownTopic),
             *(("events", wrong, InvalidConfig) for wrong in ([], b"ann", "ann", ["ann"], [None])),
         ]:
             with pytest.raises(error):

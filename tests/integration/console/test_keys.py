@@ -49,6 +49,13 @@ def test_every_action_on_the_page_of_a_key_concerns_only_that_key(console, queue
     queue.until(waiting=3, ready=0, blocked_keys=1)
     button(page, "Resume").click()
     queue.until(paused_keys=0)
+    button(page, "Erase key").click()
+    expect(dialog(page)).to_contain_text("3 records")
+    dialog(page).get_by_label("To confirm").fill(queue.topic)
+    button(dialog(page), "Erase key").click()
+    expect(dialog(page)).to_be_hidden()
+    erase = f"/v1/topics/{queue.topic}/erase", {"keys": ["acme/eu", "zenith"], "dry_run": True}
+    assert queue.gateway.ok("POST", *erase)["records"] == 3
 
 
 def test_a_failed_message_that_holds_a_binary_key_is_skipped(console, queue):

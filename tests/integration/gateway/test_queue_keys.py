@@ -161,3 +161,12 @@ def test_a_purge_by_text_takes_the_message_that_blocks_its_key_last(gateway, que
     assert (first["count"], queue.receive(10, wait=0)) == (29, [])
     last = gateway.ok("POST", f"{path}&after={first['next']}")
     assert (last["count"], last["next"], queue.receive(10, wait=0)) == (1, None, [])
+
+
+def test_keys_are_erased(gateway, queue):
+    binary, path = {"base64": "/w=="}, f"/v1/topics/{queue.topic}/erase"
+    queue.send(["a", "ab", binary, "a"])
+    assert gateway.ok("POST", path, {"keys": ["a"], "dry_run": True})["records"] == 2
+    assert gateway.ok("POST", path, {"keys": ["a", binary]})["records"] == 3
+    assert values(queue.receive(10)) == [1]
+    assert [gateway.call("POST", path, {"keys": keys}).status for keys in ([], [None], "a")] == [400] * 3

@@ -255,7 +255,7 @@ def test_the_unfinished_messages_of_an_embedded_queue_move_to_a_cluster(start, t
     assert moved == [(b"plain", b"ada", b"acme"), (b"urgent", None, None)]
 
 
-def test_failed_jobs_are_found_and_retried_and_their_data_kept_shorter(start, tmp_path: Path) -> None:
+def test_failed_jobs_are_found_and_retried_and_a_customer_is_erased(start, tmp_path: Path) -> None:
     operator = start()
     with ExitStack() as worker:
         run(operator.cluster, tmp_path, worker, ("python", SHOP, None))
@@ -269,9 +269,11 @@ def test_failed_jobs_are_found_and_retried_and_their_data_kept_shorter(start, tm
         operator.follow(retry.replace("--dry-run", ""))
         block_until(lambda: job in operator.follow("millpond tasks list shop --state done"))
 
-    operator.follow(recipe("personal-data.md", "topic alter"))
-    assert operator.settings("tasks.shop.state")["compaction_lag_ms_max"] == "3600000"
-    assert operator.settings("tasks.shop.queue-default")["retention_ms"] == "3600000"
+    operator.topic("events")
+    with operator.client.producer() as producer:
+        producer.send_many("events", [b"hers", b"his"], keys=[b"ann", b"bob"])
+    operator.follow(recipe("personal-data.md", "topic erase"))
+    assert operator.values("events") == [b"his"]
 
 
 def test_the_runbook_trims_a_topic_and_changes_its_limits(start) -> None:

@@ -61,3 +61,24 @@ async def test_a_caller_far_beyond_its_rate_is_held_back(cluster, quota):
         return f"quota {quota}" in str(late.value)
 
     await until(is_told_why)
+
+
+async def test_an_erase_stays_inside_its_tenant_and_names_who_asked(cluster):
+    clients = {}
+    for tenant in ("acme", "other"):
+        await cluster.admin.admin.add_members(f"tenant:{tenant}", f"{tenant}-app")
+        await cluster.admin.admin.add_rule(f"tenant:{tenant}", "administer", "topic:*")
+        clients[tenant] = client = await cluster.client(f"{tenant}-app")
+        await client.admin.create_topic("events", partitions=1)
+        async with client.producer() as producer:
+            await producer.send("events", b"v", key=b"ann")
+            await producer.schedule("events", b"v", key=b"ann", delay=3600)
+    await cluster.allow(*(("writer", operation, "topic", "acme.events") for operation in ("read", "write")))
+    with pytest.raises(Forbidden):
+        await (await cluster.client("writer")).admin.erase("acme.events", keys=[b"ann"])
+    erased = await clients["acme"].admin.erase("events", keys=[b"ann"])
+    left = await clients["other"].admin.erase("events", keys=[b"ann"], dry_run=True)
+    assert (erased.records, erased.scheduled, left.records, left.scheduled) == (1, 1, 1, 1)
+    for tenant, count in (("acme", 2), ("other", 0)):
+        events = [it for it in await clients[tenant].admin.events() if it.kind.startswith("erase")]
+        assert ["acme-app" in repr(it) for it in events] == [True] * count

@@ -36,6 +36,7 @@ from millpond._transport.admin.offsets import (
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection.connection import Connection
+from millpond.admin._erasures import Erasure as Erasure
 from millpond.admin._erasures import ErasureAdmin
 from millpond.admin._reruns import QueueReruns
 from millpond.admin.access import AccessAdmin

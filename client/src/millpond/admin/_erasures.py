@@ -15,12 +15,10 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection.connection import Connection
 from millpond.wire.as_dict import dict_of
 from millpond.wire.durations import Duration
-from millpond.wire.erasures import KEY_BYTES_MAX, KEYS_MAX
+from millpond.wire.erasures import ERASURE_SECONDS_MAX, KEY_BYTES_MAX, KEYS_MAX
 from millpond.wire.errors import ErasureIncomplete, InvalidConfig, InvalidRequest
 from millpond.wire.jobs import is_queue_of_app, is_state_of_app
 
-ERASURE_SECONDS_MAX: Final = 3600.0
-"""The default timeout of `erase`, which reads whole partitions."""
 POLL_SECONDS: Final = 0.2
 BROKER_DOWN_SECONDS: Final = 10.0
 """How long a call still waits for the other brokers once one is down."""

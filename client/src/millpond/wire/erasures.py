@@ -18,6 +18,8 @@ SALT_BYTES: Final = 16
 KEYS_MAX: Final = 10_000
 KEY_BYTES_MAX: Final = 400 << 10
 """The most keys of one erasure, and their size together. A call with more begins several erasures."""
+ERASURE_SECONDS_MAX: Final = 3600.0
+"""The default timeout of an erase, which reads whole partitions."""
 TRIMMED: Final = 0
 """Stands in for the number of an erasure if a record is removed because it was trimmed."""
 

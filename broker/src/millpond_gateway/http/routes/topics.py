@@ -7,9 +7,9 @@ from typing import Annotated
 
 import msgspec
 
-from millpond.admin import ClusterStatus, TopicDescription, TopicSetting
-from millpond.admin._erasures import ERASURE_SECONDS_MAX, Erasure
+from millpond.admin import ClusterStatus, Erasure, TopicDescription, TopicSetting
 from millpond.errors import InvalidRequest, Unauthenticated
+from millpond.wire.erasures import ERASURE_SECONDS_MAX
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Partition, Seconds, TopicName
 from millpond_gateway.http.pages import Next, Page, page_of

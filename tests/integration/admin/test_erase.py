@@ -1,0 +1,56 @@
+"""`erase` on real disks, with the cleaner's process (rules E1 to E4)."""
+
+from __future__ import annotations
+
+import pytest
+
+from millpond.wire.records.batch import unpacked_body
+from millpond_broker.storage.files import OsFiles
+from millpond_broker.storage.set_aside import intact_batches
+from tests.support.cli import Cli
+
+
+def holders(cluster, secret):
+    def has_it(path):
+        batches = intact_batches(OsFiles(), [path]) if path.suffix == ".log" else ()
+        return any(secret in bytes(it) for it in (path.read_bytes(), *map(unpacked_body, batches)))
+
+    return [path for path in cluster.data_dir.rglob("*") if path.is_file() and has_it(path)]
+
+
+async def read(client, topic):
+    async with client.consumer(topic, stop="end") as consumer:
+        return [(it.offset, it.timestamp, it.key, it.value, it.headers) async for it in consumer]
+
+
+@pytest.mark.parametrize(
+    "compression", ["none", "gzip", "lz4", pytest.param("zstd", marks=pytest.mark.everyday)]
+)
+async def test_a_key_leaves_the_disk_and_its_neighbors_stay(millpond_cluster, client, name, compression):
+    await client.admin.create_topic(name, partitions=1)
+    secret = f"the secret of {name}".encode()
+    async with client.producer(compression=compression) as producer:
+        headers = [{"number": b"%d" % number} for number in range(200)]
+        values, keys = [secret * 5, b"kept" * 20] * 100, [b"ann", b"bob"] * 100
+        await producer.send_many(name, values, keys=keys, headers=headers)
+        await producer.send(name, secret, key=b"ann")
+        before = await read(client, name)
+        assert holders(millpond_cluster, secret)
+        assert (await client.admin.erase(name, keys=[b"ann"])).records == 101
+        assert (holders(millpond_cluster, secret), await read(client, name)) == ([], before[1::2])
+        assert (await producer.send(name, b"later", key=b"ann")).offset == 201
+
+
+async def test_the_command_counts_erases_and_leaves_events_without_the_key(millpond_cluster, client, topic):
+    cli = Cli(millpond_cluster.bootstrap)
+    async with client.producer() as producer:
+        await producer.send_many(topic, [b"v"] * 3, keys=[b"annabel", b"bob", b"annabel"])
+        await producer.schedule(topic, b"v", key=b"annabel", delay=3600)
+    for options in (["--dry-run"], []):
+        (erased,) = cli.json("topic", "erase", topic, "--key", "annabel", *options)
+        assert (erased["records"], erased["scheduled"], erased["remaining"]) == (2, 1, [])
+    assert [row[2] for row in await read(client, topic)] == [b"bob"]
+    events = [it for it in await client.admin.events() if it.kind.startswith("erase") and topic in str(it)]
+    assert [it.kind for it in events] == ["erase_started", "erase_finished"]
+    assert "annabel" not in repr(events)
+    cli.refusal("topic", "erase", topic, status=2)
