@@ -69,7 +69,7 @@ func (c Code) Error() string { return strings.TrimPrefix(pb.ErrorCode(c).String(
 // The test vectors keep these two equal to the brokers' table.
 var (
 	retriableCodes = codeSet(10, 11, 12, 13, 16, 18, 21, 27, 28, 33, 34, 37, 38, 39, 42, 45)
-	unknownCodes   = codeSet(11, 14, 17, 18, 19, 20, 27, 33, 36, 44)
+	unknownCodes   = codeSet(11, 14, 17, 18, 19, 20, 27, 33, 36, 44, 62)
 )
 
 func codeSet(members ...Code) map[Code]bool {

@@ -212,7 +212,7 @@ class Run:
             if self._random.random() < 0.15:
                 message.reject(f"no mailbox {message.value.decode()}")
             elif self._random.random() < 0.3:
-                raise OSError(f"no answer for {message.value.decode()}")
+                message.nack(reason=f"no answer for {message.value.decode()}")
 
         self._world.may_be_logged = lambda _message: True
         async with client.worker(QUEUE, group="deliver", concurrency=4) as worker:
