@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import chats, failing_steps, ordered, outputs, paused, steps, workflows
+from tests.sim.tasks import chats, erasures, failing_steps, ordered, outputs, paused, steps, workflows
 from tests.sim.tasks.mutants import (
     CHAT_MUTANTS,
+    ERASURE_MUTANTS,
     FAILING_STEP_MUTANTS,
     MUTANTS,
     ORDER_MUTANTS,
@@ -64,6 +65,10 @@ def test_no_job_passes_a_pause_or_a_failed_job_that_keeps_its_place():
     assert [(seed, broken) for seed in range(40) if (broken := paused.report_of(seed).broken)] == []
 
 
+def test_an_erasure_removes_all_of_its_jobs_and_nothing_else():
+    assert [(seed, broken) for seed in range(20) if (broken := erasures.report_of(seed).broken)] == []
+
+
 def test_readers_end_with_exactly_the_output_of_their_jobs():
     assert [(seed, broken) for seed in range(40) if (broken := outputs.report_of(seed).broken)] == []
 
@@ -75,6 +80,7 @@ STORIES = {
     chats: CHAT_MUTANTS,
     ordered: ORDER_MUTANTS,
     paused: PAUSE_MUTANTS,
+    erasures: ERASURE_MUTANTS,
     outputs: OUTPUT_MUTANTS,
 }
 

@@ -6,7 +6,7 @@ import argparse
 from functools import partial
 
 from tests.sim.runner import conclude, run_seeds
-from tests.sim.tasks import chats, failing_steps, ordered, outputs, paused, steps, workflows
+from tests.sim.tasks import chats, erasures, failing_steps, ordered, outputs, paused, steps, workflows
 from tests.sim.tasks.run import run
 
 WORKLOADS = {
@@ -16,6 +16,7 @@ WORKLOADS = {
     "--chats": (chats.report_of, "jobs that run again for unread messages"),
     "--ordered": (ordered.report_of, "jobs with an order, and their children"),
     "--paused": (paused.report_of, "the same, with values that an operator or a failure pauses"),
+    "--erasures": (erasures.report_of, "jobs with an order, of which one value is erased"),
     "--outputs": (outputs.report_of, "jobs that emit, and their readers"),
 }
 

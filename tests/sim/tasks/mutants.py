@@ -11,6 +11,7 @@ from millpond._jobs import identity
 from millpond._jobs.owner import (
     batches,
     effects,
+    erasing,
     finalizing,
     ordering,
     output,
@@ -30,7 +31,7 @@ from millpond.tasks._rules.locks import Lock
 from millpond.tasks._rules.output_writing import OutputWriter
 from millpond.tasks._rules.passes import Pass
 from millpond.wire.job_index import JobIndex
-from tests.sim.tasks import chats, failing_steps, judge, ordered, outputs, paused, steps, workflows
+from tests.sim.tasks import chats, erasures, failing_steps, judge, ordered, outputs, paused, steps, workflows
 
 
 class Mutant(NamedTuple):
@@ -190,6 +191,17 @@ PAUSE_MUTANTS = {
     ),
     "a line does not hear of a failure": Mutant(
         paused.LISTED, ordering.turn, "if status.is_final else", "if False else"
+    ),
+}
+ERASURE_MUTANTS = {
+    "a parent keeps its erased child's result": Mutant(
+        erasures.GONE, erasing._entry_without, "in copies.results:", "in ():"
+    ),
+    "a marker keeps the result": Mutant(
+        erasures.GONE, erasing.erase, "finished_ms=0", "finished_ms=0, result=status.result"
+    ),
+    "a line is not written again": Mutant(
+        erasures.KEPT, erasing.rewrite, "write_line(change, key, read_line(change, key))", "pass"
     ),
 }
 

@@ -14,6 +14,7 @@ from millpond._jobs.owner.change import Right as Right  # noqa: PLC0414 - `Calle
 from millpond._jobs.owner.commands import (
     Answer,
     Described,
+    Erasing,
     Finish,
     Later,
     Reading,
@@ -29,8 +30,8 @@ from millpond_broker.jobs.leader import PartitionJobs
 class Caller(Protocol):
     """The rights of a client. Its methods raise Forbidden."""
 
-    def check_state(self, topic_id: bytes) -> None:
-        """Check that it may change jobs in this state topic."""
+    def check_state(self, topic_id: bytes, *, erases: bool) -> None:
+        """Check that it may change jobs in this state topic, or erase them."""
 
     def check_queue(self, right: Right, name: str) -> None:
         """Check that it may do this to the queue whose topic and group have this name."""
@@ -50,7 +51,7 @@ def submit(
         if not jobs.is_local(command.key):
             raise ValueError("it belongs to another partition")
         if caller is not None and not isinstance(command, Reading):
-            caller.check_state(jobs.keys.partition.topic_id)
+            caller.check_state(jobs.keys.partition.topic_id, erases=isinstance(command, Erasing))
         read_only = jobs.keys.partition.options.read_only
         if read_only is not None and not isinstance(command, Reading):
             raise read_only.refusal()

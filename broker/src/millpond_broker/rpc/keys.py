@@ -141,7 +141,9 @@ class _JobRights:
     def __init__(self, call_gate: Gate) -> None:
         self._gate = call_gate
 
-    def check_state(self, topic_id: bytes) -> None:
+    def check_state(self, topic_id: bytes, *, erases: bool) -> None:
+        if erases:
+            self._gate.admit_topic(topic_id, Operation.ADMINISTER)
         self._gate.admit_topic(topic_id, Operation.WRITE)
         self._gate.admit_topic(topic_id, Operation.READ)
 

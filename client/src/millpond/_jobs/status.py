@@ -84,6 +84,8 @@ BATCH_INCOMPLETE: Final = "BatchIncomplete"
 """The type of the error of a continuation that has waited in vain."""
 DEADLOCK: Final = "Deadlock"
 """The type of the error of a child that is cancelled to break a cycle of waits (rule J23)."""
+ERASED: Final = "millpond.erased"
+"""The task in the marker that replaces the record of an erased job (rule J29)."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -324,6 +326,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
     # --- its record -------------------------------------------------------------------------------------
 
     @property
+    def is_erased(self) -> bool:
+        """Whether this is only the marker of an erased job, which keeps late workers from writing."""
+        return self.call.task == ERASED
+
+    @property
     def has_history_inside(self) -> bool:
         """Whether the record has the job's history, and not only a key of its own (see `owner.steps`)."""
         return self.owned is not None and self.owned.journal != NULL
@@ -354,7 +361,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
             return NEVER_MS
         if self.phase == "failed" or self.keeps_place:
             return NEVER_MS
-        if self.phase != "done":
+        if self.phase != "done" and not self.is_erased:
             member = self.call.member
             batch_needs_result = member is not None and not member.collects
             if self.is_adopted or batch_needs_result:

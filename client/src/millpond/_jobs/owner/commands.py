@@ -24,7 +24,7 @@ from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, InvalidConfig, MillpondError
-from millpond.wire.feature_levels import ONCE_UPGRADED, ORDER_PAUSES_LEVEL
+from millpond.wire.feature_levels import JOB_ERASURE_LEVEL, ONCE_UPGRADED, ORDER_PAUSES_LEVEL
 from millpond.wire.jobs import LINE
 
 CUT: Final = Raw(b'"cut"')
@@ -245,6 +245,32 @@ class ListPaused(_Command, frozen=True):
     """Name the paused lines of a partition that follow `after`. `job` is any id of the partition."""
 
     after: str = ""
+
+
+class Erase(_Command, frozen=True):
+    """Replace the record of an ended job with a marker, if the job has this run (rule J29). A debounced call
+    with this run that waits for the job is dropped.
+    """
+
+    run: str
+
+
+class Copies(Struct, frozen=True, omit_defaults=True):
+    """What one job may have stored of erased jobs."""
+
+    results: set[tuple[str, int, int, str]] = set()
+    """For each child with a result: the name of its step, its index, when it ended, and its id."""
+    failed: set[str] = set()
+    """The ids of jobs whose errors it may have quoted."""
+
+
+class Rewrite(_Command, frozen=True):
+    """Delete the key `target`, or write it again without `copies` (rule J29). `job` is the job that the key
+    belongs to, or else any id of the key's partition.
+    """
+
+    target: str
+    copies: Copies | None = None
 
 
 # --- of workers -----------------------------------------------------------------------------------------
@@ -475,7 +501,8 @@ OfCaller: TypeAlias = (
     Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep | SetPaused | Skip
 )
 OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish | HandOver
-OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
+Erasing: TypeAlias = Erase | Rewrite
+OfClient: TypeAlias = Reading | OfCaller | Erasing | OfWorker | Import | Wake
 Command: TypeAlias = (
     OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded | Join | Leave | Reclaim | Turn
 )
@@ -483,6 +510,8 @@ Command: TypeAlias = (
 
 def check_level(command: Command, level: int) -> None:
     """Raise InvalidConfig if an owner of this feature level would not understand all of a command."""
+    if level < JOB_ERASURE_LEVEL and isinstance(command, Erasing):
+        raise needs_upgrade("erase")
     if level >= ORDER_PAUSES_LEVEL:
         return
     if isinstance(command, SetPaused | Skip | ListPaused):

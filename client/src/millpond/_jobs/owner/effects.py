@@ -89,7 +89,7 @@ class Edit(Struct, frozen=True):
     request: Request
 
 
-_decode_edit: Final = json.Decoder(Edit).decode
+decode_edit: Final = json.Decoder(Edit).decode
 
 
 def edit_key(job: str) -> str:
@@ -99,7 +99,7 @@ def edit_key(job: str) -> str:
 
 def edit_of(change: Change, job: str) -> Edit:
     """Read the edit of a job whose status says that it has one."""
-    return _decode_edit(change.value(edit_key(job)) or b"")
+    return decode_edit(change.value(edit_key(job)) or b"")
 
 
 def message_name(status: Status) -> MessageName:

@@ -19,6 +19,7 @@ from millpond._jobs.output.stored import OUTPUT
 from millpond._jobs.owner import (
     batches,
     catalog,
+    erasing,
     finalizing,
     ordering,
     output,
@@ -483,6 +484,8 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.SetPaused: pausing.set_paused,
     c.Skip: pausing.skip,
     c.ListPaused: pausing.list_paused,
+    c.Erase: erasing.erase,
+    c.Rewrite: erasing.rewrite,
     c.Begin: running.begin,
     c.Store: running.store,
     c.Emit: running.emit,

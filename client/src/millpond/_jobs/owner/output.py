@@ -43,7 +43,7 @@ STORED_BYTES_MAX: Final = 64 << 20
 """The most that an output stores, with all that is withdrawn."""
 KEYS_SHARE: Final = 0.9
 """Chunks get keys only while their partition is below this share of `keys_max`. The rest is for results."""
-_DIGEST_DIGITS: Final = 20
+DIGEST_DIGITS: Final = 20
 
 
 def _size_of(lines: Sequence[Raw]) -> int:
@@ -58,7 +58,7 @@ def _local_name(change: Change, prefix: str, *parts: object) -> str:
     """Return a name that follows from `parts`, and whose key lies in this partition. Readers get the key by
     its hash.
     """
-    digest = digest_of(*parts)[:_DIGEST_DIGITS]
+    digest = digest_of(*parts)[:DIGEST_DIGITS]
     names = (f"{digest}{number:04x}" for number in count())
     return next(name for name in names if change.partition.is_local(prefix + name))
 

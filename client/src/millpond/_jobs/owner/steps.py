@@ -61,7 +61,7 @@ RECHECK_MS: Final = 3_600_000
 BATCH: Final = ""
 """Stands for the name of a step where a group is the batch of a continuation."""
 
-_CHUNK_PREFIX: Final = "slot:"
+CHUNK_PREFIX: Final = "slot:"
 """Stored keys and fields call a chunk of a history a *slot*."""
 _PROTECTED: Final = Mark(is_protected=True)
 
@@ -147,7 +147,7 @@ class Group(Struct, omit_defaults=True):
 
 
 _NO_HISTORY: Final = Head("")
-_decode_head: Final = json.Decoder(Head).decode
+decode_head: Final = json.Decoder(Head).decode
 _decode_signals: Final = json.Decoder(dict[str, SignalState]).decode
 _decode_group: Final = json.Decoder(Group).decode
 _decode_member_chunk: Final = json.Decoder(dict[int, str]).decode
@@ -167,7 +167,7 @@ class Steps:
             self._stored = bytes(in_record)
         self.exists = self._stored is not None
         if self._stored is not None:
-            self.head = _decode_head(self._stored)
+            self.head = decode_head(self._stored)
         else:
             self.head = Head(job, parts={})
 
@@ -217,7 +217,7 @@ class Steps:
     def _write_encoded(self, name: str, value: bytes) -> None:
         if self.head.parts is not None:
             self.head.parts[name] = Raw(value)
-        elif name.startswith(_CHUNK_PREFIX):
+        elif name.startswith(CHUNK_PREFIX):
             # The owner decides nothing by a chunk, so a chunk needs no mark in the leader's memory.
             self._change.write(self._key_of(name), value)
         else:
@@ -232,7 +232,7 @@ class Steps:
     # --- chunks -----------------------------------------------------------------------------------------
 
     def _chunk_part(self, number: int) -> str:
-        return f"{_CHUNK_PREFIX}{self.head.first_slot + number}"
+        return f"{CHUNK_PREFIX}{self.head.first_slot + number}"
 
     def append(self, entries: Iterable[Entry], attempt: int = 0) -> None:
         """Store the entries that have not lost a race, as one chunk. `attempt` is the one that
@@ -453,7 +453,7 @@ class Steps:
         head = self.head
         end = min(head.first_slot, head.removed_slots + REMOVED_TOGETHER)
         for number in range(head.removed_slots, end):
-            self.delete(f"{_CHUNK_PREFIX}{number}")
+            self.delete(f"{CHUNK_PREFIX}{number}")
         head.removed_slots = end
 
     def _remove_signals(self) -> None:

@@ -130,7 +130,7 @@ class ScheduleInfo(AsDict):
     """The time of the next run, or `None` while the schedule is paused."""
 
 
-_decode: Final[Callable[[bytes], Schedule | None]] = json.Decoder(Schedule | None).decode
+decode_schedule: Final[Callable[[bytes], Schedule | None]] = json.Decoder(Schedule | None).decode
 _decode_tick: Final = json.Decoder(_TickArguments).decode
 _decode_index: Final = json.Decoder(dict[str, str]).decode
 
@@ -305,7 +305,7 @@ def _index_key(name: str) -> str:
 
 
 def _schedule_in(stored: Stored) -> Schedule | None:
-    return _decode(stored.value or b"null")
+    return decode_schedule(stored.value or b"null")
 
 
 def _put_of(key: str, schedule: Schedule | None, version: int) -> Put:

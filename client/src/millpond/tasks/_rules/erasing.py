@@ -1,0 +1,147 @@
+"""Erases jobs (rule J29): ends them, has their owners drop the data, and then has their records removed.
+
+`tasks._erasure` provides the `Logs` of a cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Protocol
+
+from millpond._jobs.history import run_of
+from millpond._jobs.owner.commands import Described, Erase, Rewrite
+from millpond._jobs.owner.records import owned_of
+from millpond.tasks._rules.batches import AT_ONCE
+from millpond.tasks._rules.erasure_search import Search
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all
+from millpond.tasks._rules.port import Port
+from millpond.tasks._rules.schedules import decode_schedule, remove_schedule
+from millpond.wire.errors import UnknownJob
+
+
+class Logs(Protocol):
+    """The logs of one app."""
+
+    async def read(self, search: Search) -> None:
+        """Show every message and every record of the state topic to a search."""
+
+    async def state_ends(self) -> dict[int, int]:
+        """Return the end of each partition of the state topic."""
+
+    async def remove(self, search: Search, state_ends: Mapping[int, int]) -> None:
+        """Begin to remove the messages that a search has found, and its keys' records below these offsets."""
+
+    async def wait(self, obstacles: Collection[str]) -> None:
+        """Pause before the next try. Raises ErasureIncomplete once the time is up."""
+
+
+async def find_jobs(search: Search, logs: Logs) -> None:
+    """Read the logs until a further pass would find nothing more."""
+    await logs.read(search)
+    while search.end_pass():
+        await logs.read(search)
+
+
+async def erase_jobs(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str]) -> None:
+    """Erase what a search finds. `owners` has a job id for each partition of the state topic."""
+    port = jobs.port
+    await ask(port, Rewrite(owners[0], "erase"))  # no such key exists, so this only checks the permission
+    await find_jobs(search, logs)
+    if search.schedules:
+        await _remove_schedules(port, search)
+        await find_jobs(search, logs)
+    search.finds_all = False
+    await _replace_by_markers(jobs, search, logs, owners)
+    rewrites = search.rewrites(owners)
+    while True:
+        # After the first round, no key gets the data again. The second puts all values above `ends`.
+        needing = await _send(port, rewrites)
+        ends = await logs.state_ends()
+        if not (needing := needing or await _send(port, rewrites)):
+            await logs.remove(search, ends)
+            return
+        await logs.wait([_needed_by(job) for job in needing])
+
+
+async def _replace_by_markers(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str]) -> None:
+    """End all jobs of a search, and replace their records. The search then has all their keys."""
+    ended: set[str] = set()
+    while search.jobs.keys() - ended:
+        obstacles = await _end_jobs(jobs, search, [run for run in search.jobs if run not in ended])
+        ended = search.jobs.keys() - obstacles.keys()
+        if obstacles:
+            await logs.wait(obstacles.values())
+            continue
+        await find_jobs(search, logs)
+        if search.jobs.keys() - ended:  # as a clean-up's children
+            continue
+        # A marker does not say where copies are, so those go first.
+        while needing := await _send(jobs.port, search.rewrites(owners, only_copies=True)):
+            await logs.wait([_needed_by(job) for job in needing])
+        commands = [Erase(job, run) for job, _, run in search.edits]
+        # A repeated erasure finds children through their parents, so children go first.
+        commands += [
+            Erase(it.id, run) for run, it in reversed(search.jobs.items()) if run not in search.spared
+        ]
+        if unfinished := await _send(jobs.port, commands):
+            ended -= {run for run, it in search.jobs.items() if it.id in unfinished}
+            await logs.wait([f"job {job} has not finished" for job in unfinished])
+        else:
+            await find_jobs(search, logs)
+
+
+async def _remove_schedules(port: Port, search: Search) -> None:
+    """Remove the schedules that would make further jobs with the wanted argument."""
+    for name in sorted(search.schedules):
+        (stored,) = await port.get([f"schedule:{name}"])
+        if (schedule := decode_schedule(stored.value or b"null")) and search.matches(schedule.call):
+            await remove_schedule(port, name)
+
+
+async def _end_jobs(jobs: Jobs, search: Search, runs: Sequence[str]) -> dict[str, str]:
+    """Cancel the unfinished jobs among these runs. Returns the runs that cannot be erased yet, and why."""
+    edit_times = {at_ms for _, at_ms, _ in search.edits}
+
+    async def obstacle(run: str) -> str:
+        found = search.jobs[run]
+        try:
+            status = (await jobs.inspect(found.id, found.lane)).status
+        except UnknownJob:
+            return ""
+        call = status.call
+        if run_of(call) != run or run in search.spared or search.is_of_another(call):
+            return ""
+        if not status.is_final:
+            # A cancellation would also drop a debounced call that is to be kept.
+            if not status.has_waiting_edit or owned_of(status).edit_ms in edit_times:
+                with suppress(UnknownJob):
+                    await jobs.cancel(call.id, call.lane)
+            return f"job {call.id} has not finished; it needs a worker to stop it or to undo its steps"
+        if status.has_steps and status.has_message:  # its worker may still enqueue leftovers (rule J19)
+            message = await jobs.port.find(call.lane, call.message_key)
+            if message is not None and message.place == "leased":
+                return f"a worker still has job {call.id}"
+        is_counted = status.phase == "done" or (call.member is not None and call.member.collects)
+        then = await jobs.read(found.batch) if found.batch and is_counted else None
+        if then is not None and not then.is_final:
+            return _needed_by(found.batch)
+        return ""
+
+    obstacles = list[str]()
+    for start in range(0, len(runs), AT_ONCE):
+        obstacles += await jobs.port.together([obstacle(run) for run in runs[start : start + AT_ONCE]])
+    return {run: why for run, why in zip(runs, obstacles, strict=True) if why}
+
+
+def _needed_by(job: str) -> str:
+    return f"job {job} may still need the outcome of a job to erase; let it finish, or cancel it"
+
+
+async def _send(port: Port, commands: Sequence[Erase | Rewrite]) -> list[str]:
+    """Send commands, and return the jobs because of which their owners have put some off."""
+    answers = []
+    for start in range(0, len(commands), TOGETHER):
+        answers += await ask_all(port, commands[start : start + TOGETHER])
+    return sorted({answer.status.call.id for answer in answers if isinstance(answer, Described)})
