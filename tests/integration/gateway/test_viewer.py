@@ -46,6 +46,7 @@ BODIES = {
     "/subscribe": {"group": "billing", "topics": ["orders"]},
     "/v1/access/rules": RULE,
     "/v1/apps/{app}/bulk": {"action": "cancel", "state": "queued"},
+    "/v1/apps/{app}/erase": {"ids": ["late"]},
     "/v1/apps/{app}/jobs": {"task": "mail"},
     "/v1/apps/{app}/jobs/{job}/messages": {"channel": "chat"},
     "/v1/apps/{app}/jobs/{job}/signals": {"name": "approved"},

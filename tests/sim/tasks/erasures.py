@@ -26,7 +26,7 @@ from tests.sim.tasks.steps import FAULTS_MS, Stopped
 from tests.sim.tasks.world import Sleep
 
 GONE = "once an erasure has succeeded, no record or message has the data of its jobs, then or later"
-KEPT = "an erasure removes no current value of a key, and no job with another value"
+KEPT = "an erasure removes no key's latest record, and no job with another value"
 ENDS = "an erasure succeeds once the faults have stopped"
 STALLED_MS = 200_000
 """Longer than the erasing process can stall."""
@@ -65,8 +65,8 @@ class Logs:
                 message.place = "settled"
         await self.process.pause()
         latest = {key: offset for offset, (_, key, _) in run.log.items()}
-        for offset, (partition, key, value) in list(run.log.items()):
-            if value is not None and (partition, key) in search.keys and offset < state_ends[partition]:
+        for offset, (partition, key, _) in list(run.log.items()):
+            if (partition, key) in search.keys and offset < state_ends[partition]:
                 require(latest[key] != offset, KEPT, key)
                 del run.log[offset]
                 run.world.counts["erased records"] += 1

@@ -65,6 +65,8 @@ class Write(NamedTuple):
     """For the record of a job: what `value` has, so that nobody decodes what was just encoded."""
     effects: Sequence[Effect] = ()
     """What follows from that status. The owner begins it after the commit."""
+    is_forced: bool = False
+    """Whether a deletion gets its tombstone even if the key is absent."""
 
 
 class Partition(Protocol):
@@ -186,5 +188,5 @@ class Change:
         return [
             write
             for write in self.written.values()
-            if write.value is not None or self.partition.has(write.key)
+            if write.value is not None or write.is_forced or self.partition.has(write.key)
         ]

@@ -47,7 +47,7 @@ async def find_jobs(search: Search, logs: Logs) -> None:
 async def erase_jobs(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str]) -> None:
     """Erase what a search finds. `owners` has a job id for each partition of the state topic."""
     port = jobs.port
-    await ask(port, Rewrite(owners[0], "erase"))  # no such key exists, so this only checks the permission
+    await ask(port, Erase(owners[0], ""))  # no job has this run, so it only checks the permission
     await find_jobs(search, logs)
     if search.schedules:
         await _remove_schedules(port, search)
