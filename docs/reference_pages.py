@@ -130,6 +130,7 @@ PAGES: Final = (
             Part("tasks._schedules.Schedules", "app.schedules"),
             Part("tasks._rules.schedules.ScheduleInfo"),
             Part("tasks._rules.pauses.PausedOrder"),
+            Part("tasks._rules.erasing.JobErasure"),
             Part("tasks.task.Prepared", "prepared", shows=("id", "from_bytes")),
             Part("tasks.context.Current", "current()"),
             Part("tasks.context.Fail"),

@@ -32,14 +32,14 @@ def warm_app(app):
 
     async def is_pooled(jobs):
         port = jobs.port
-        await port._client.admin.create_topic(WARM_TOPIC, partitions=1, exist_ok=True)
+        await port.client.admin.create_topic(WARM_TOPIC, partitions=1, exist_ok=True)
         await port.begin_work()
         producer, keys = await port._opened_producer(), port._table._streams
         for _ in range(5):
             producer._pipeline.socket_pool.wanted.add(1)
             await producer.send(WARM_TOPIC, b"warm")
             if not keys.socket_pool._idle:
-                check_out_route(port._client.connection, keys.socket_pool, port._state, b"warm")
+                check_out_route(port.client.connection, keys.socket_pool, port.state_topic, b"warm")
             await port.get(["warm"])
         return producer._pipeline.socket_pool._idle and keys.socket_pool._idle
 

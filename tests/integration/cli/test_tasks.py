@@ -367,3 +367,12 @@ def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
     for was_paused in (True, False):
         resumed = cli.json("tasks", "resume", name, "--order", "acme")
         assert resumed == [{"order": "acme", "was_paused": was_paused, "is_paused": False, "skipped": None}]
+        assert resumed == [{"order": "acme", "was_paused": was_paused, "skipped": None}]
+
+
+def test_jobs_are_erased_by_field_or_id(cli: Cli, shop, name):
+    first, second, third = (shop[0].enqueue(a, 0).id for a in (1, 2, 3))
+    assert cli.text("tasks", "erase", name, "--field", "a=1", "--dry-run").splitlines()[:-1] == [first]
+    (erased,) = cli.json("tasks", "erase", name, second, "--field", "a=1")
+    assert erased["jobs"] == sorted([first, second])
+    assert [job["id"] for job in cli.json("tasks", "list", name)] == [third]

@@ -321,3 +321,13 @@ async def test_an_order_value_is_paused_listed_and_resumed(cluster, gateway: Gat
             resumed = [await send("POST", "/resume?order=a%2Fb") for _ in range(2)]
             assert [(it["is_paused"], it["skipped"]) for it in resumed] == [(True, None), (False, first)]
             assert (await send("GET", f"/jobs/{second}?wait=30"))["state"] == "done"
+
+
+def test_jobs_are_erased(cluster, gateway: Gateway, name):
+    with closing(App(name, bootstrap=cluster.bootstrap, timeout=60)) as app:
+        mail = app.task(name="mail")(lambda customer: None)
+        ann, bob = mail.enqueue("ann").id, mail.enqueue("bob").id
+        for dry_run, left in ((True, {ann, bob}), (False, {bob})):
+            body = {"field": "customer=ann", "dry_run": dry_run}
+            assert gateway.ok("POST", f"/v1/apps/{name}/erase", body)["jobs"] == [ann]
+            assert {it.id for it in app.jobs()} == left

@@ -63,3 +63,17 @@ async def test_queue_operations_skip_rate_topics_that_the_caller_may_not_use(clu
         with pytest.raises(InvalidRequest):
             await admin.delete_queue(QUEUE, QUEUE)
         assert (await admin.describe_queue(rated, rated)).ready == 1
+
+
+async def test_only_an_administrator_of_the_app_erases_or_cancels_for_an_erase(cluster):
+    address = cluster.served.address
+    admins, ops = [App("shop", bootstrap=address, token=await cluster.token(it)) for it in ("admin", "ops")]
+    with closing(admins), closing(ops):
+        job = await admins.task(name="mail")(lambda: None).aenqueue()
+        await cluster.allow(*(("ops", "administer", kind, QUEUE) for kind in ("topic", "group")))
+        await cluster.allow(*(("ops", may, "topic", STATE) for may in ("read", "write")))
+        with pytest.raises(Forbidden, match=f"administer.*{STATE}"):
+            await ops.aerase([job.id])
+        assert (await job.ainfo()).state == "queued"
+        await cluster.allow(("ops", "administer", "topic", STATE))
+        assert (await ops.aerase([job.id])).jobs == (job.id,)

@@ -276,8 +276,8 @@ def redrive(world, job):
     async def work(jobs):
         port = jobs.port
         if isinstance(port, ClusterPort):
-            topic = port._topic("default")
-            return await port._client.admin.redrive(topic, topic, keys=[job.encode()])
+            topic = port.topic_of("default")
+            return await port.client.admin.redrive(topic, topic, keys=[job.encode()])
         return port._holder.port._queue("default").redrive("tasks", keys=[job.encode()])
 
     assert world.app.session.call(work) == 1

@@ -44,6 +44,7 @@ from millpond.tasks._log_fields import JobLogFilter, log_fields
 from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue
 from millpond.tasks._raised import Deadlock, InvalidMessage, JobCancelled, SignalTimeout, Suspended
+from millpond.tasks._rules.erasing import JobErasure
 from millpond.tasks._rules.filters import JobFilter, failure_kind
 from millpond.tasks._rules.jobs import Enqueued
 from millpond.tasks._rules.output_reading import OutputItem
@@ -80,6 +81,7 @@ __all__ = [
     "InvalidMessage",
     "Job",
     "JobCancelled",
+    "JobErasure",
     "JobError",
     "JobEvent",
     "JobFailed",

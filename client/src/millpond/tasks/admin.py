@@ -6,7 +6,7 @@ adds those that need a cluster. The command line and the gateways are its caller
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -33,6 +33,7 @@ from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue, described_queue
 from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.describing import with_steps
+from millpond.tasks._rules.erasing import ERASE_SECONDS, JobErasure
 from millpond.tasks._rules.filters import JobFilter, is_chosen, states_for
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
@@ -60,6 +61,7 @@ from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob, Unkn
 
 if TYPE_CHECKING:
     from millpond.admin.demand import QueueDemand
+    from millpond.admin.erasures import Erasure
     from millpond.client import Client
     from millpond.producer import Producer
 
@@ -523,6 +525,41 @@ class JobCalls:
         if queue is not None and not lanes:
             raise InvalidConfig(key="queue", reason=f"the app has no queue {queue!r}")
         return sum([await port.purge(lane) for lane in lanes])
+
+    async def erase(
+        self,
+        ids: Collection[str] = (),
+        *,
+        field: str | None = None,
+        dry_run: bool = False,
+        progress: Callable[[Erasure], object] | None = None,
+        timeout: Duration = ERASE_SECONDS,
+    ) -> JobErasure:
+        """Permanently erase jobs from every disk of the cluster, with their children and unread messages.
+
+        Unfinished jobs are cancelled first, and undo their steps. The call also waits for a parent or a
+        `then` job that needs their outcomes. Dynamic schedules with the argument are removed. Jobs that are
+        enqueued later are kept, and so is every job whose argument has another value. An interrupted call
+        can be repeated.
+
+        Args:
+            ids: The IDs of jobs to erase. Unknown IDs are ignored.
+            field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
+                The value matches in any case, and in any item of a list.
+            dry_run: Find the jobs without changing anything.
+            progress: A function that is called regularly with what remains. It must not block.
+            timeout: Seconds to wait. All of the app's topics are read several times.
+
+        Raises:
+            ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
+                broker is down.
+            InvalidConfig: Neither `ids` nor `field` is given, or not all brokers have been upgraded.
+            InvalidRequest: The app is in a directory or in memory.
+            UnknownTopic: The app has never used the cluster.
+        """
+        from millpond.tasks._erasure import erase  # noqa: PLC0415 - it loads gRPC
+
+        return await erase(self._jobs, ids, field=field, dry_run=dry_run, progress=progress, timeout=timeout)
 
     async def enqueue(
         self,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from millpond.tasks._advice import check_options, missing_attribute
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import checked_names, import_all
+from millpond.tasks._rules.erasing import ERASE_SECONDS, JobErasure
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._rules.pauses import PausedOrder, pause_order, resume_order
@@ -45,6 +46,7 @@ from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from millpond.admin.erasures import Erasure
     from millpond.tasks.outbox import Outbox
     from millpond.tasks.worker import Worker
 
@@ -674,6 +676,78 @@ class App:
             InvalidConfig: `order` is not a string.
         """
         return await self.session.acall(lambda jobs: resume_order(jobs.port, order))
+
+    def erase(
+        self,
+        ids: Collection[str] = (),
+        *,
+        field: str | None = None,
+        dry_run: bool = False,
+        progress: Callable[[Erasure], object] | None = None,
+        timeout: Duration = ERASE_SECONDS,
+    ) -> JobErasure:
+        """Permanently erase jobs from every disk of the cluster, with their children and unread messages.
+
+        Unfinished jobs are cancelled first, and undo their steps. The call also waits for a parent or a
+        `then` job that needs their outcomes. Dynamic schedules with the argument are removed. Jobs that are
+        enqueued later are kept, and so is every job whose argument has another value. An interrupted call
+        can be repeated.
+
+        Args:
+            ids: The IDs of jobs to erase. Unknown IDs are ignored.
+            field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
+                The value matches in any case, and in any item of a list.
+            dry_run: Find the jobs without changing anything.
+            progress: A function that is called regularly with what remains. It must not block.
+            timeout: Seconds to wait. All of the app's topics are read several times.
+
+        Raises:
+            ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
+                broker is down.
+            InvalidConfig: Neither `ids` nor `field` is given, or not all brokers have been upgraded.
+            InvalidRequest: The app is in a directory or in memory.
+            UnknownTopic: The app has never used the cluster.
+        """
+        return self.session.call(
+            lambda jobs: JobCalls(jobs).erase(
+                ids, field=field, dry_run=dry_run, progress=progress, timeout=timeout
+            )
+        )
+
+    async def aerase(
+        self,
+        ids: Collection[str] = (),
+        *,
+        field: str | None = None,
+        dry_run: bool = False,
+        progress: Callable[[Erasure], object] | None = None,
+        timeout: Duration = ERASE_SECONDS,
+    ) -> JobErasure:
+        """Permanently erase jobs from every disk of the cluster, with their children and unread messages.
+
+        Unfinished jobs are cancelled first, and undo their steps. The call also waits for a parent or a
+        `then` job that needs their outcomes. Dynamic schedules with the argument are removed. Jobs that are
+        enqueued later are kept, and so is every job whose argument has another value. An interrupted call
+        can be repeated.
+
+        Args:
+            ids: The IDs of jobs to erase. Unknown IDs are ignored.
+            field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
+                The value matches in any case, and in any item of a list.
+            dry_run: Find the jobs without changing anything.
+            progress: A function that is called regularly with what remains. It must not block.
+            timeout: Seconds to wait. All of the app's topics are read several times.
+
+        Raises:
+            ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
+                broker is down.
+            InvalidConfig: Neither `ids` nor `field` is given, or not all brokers have been upgraded.
+            InvalidRequest: The app is in a directory or in memory.
+            UnknownTopic: The app has never used the cluster.
+        """
+        return await self.call_admin(
+            lambda tasks: tasks.erase(ids, field=field, dry_run=dry_run, progress=progress, timeout=timeout)
+        )
 
     async def call_admin(self, work: Callable[[JobCalls], Coroutine[Any, Any, R]]) -> R:
         """Run `TaskAdmin` methods on this app's own cluster or directory.

@@ -17,6 +17,7 @@ from millpond.cli import reloading
 from millpond.cli.app import CommandGroup
 from millpond.cli.app_choice import chosen_app, chosen_apps
 from millpond.cli.celery_habits import advice_for
+from millpond.cli.erasing import ERASE_SECONDS, ErasureProgress, erase_options
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named, is_circular
 from millpond.cli.job_output import print_output
@@ -620,6 +621,42 @@ def purge_failed(common: CommonOptions, app: str | None, queue: str | None) -> N
         common.print_object({"purged": count})
     else:
         print(f"purged {counted(count, 'job')}")
+
+
+@command.command("erase")
+@click.argument("app")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@_field
+@click.option("--dry-run", is_flag=True, help="List the jobs without changing anything.")
+@erase_options
+def erase(common: CommonOptions, app: str, ids: tuple[str, ...], *, field: str | None, dry_run: bool) -> None:
+    """Permanently erase jobs of APP from every disk, with their children and unread messages.
+
+    Unfinished jobs are cancelled first, and need a worker if they have steps to undo. Schedules with the
+    argument are removed. If anything remains, the command says so and fails. It can be interrupted and
+    repeated. There is no confirmation prompt, so try --dry-run first.
+
+    Examples:
+      millpond tasks erase shop --field customer=ann --dry-run
+      millpond tasks erase shop order-17 order-18
+    """
+    if not ids and field is None:
+        raise click.UsageError("give the IDs of jobs after the app's name, or --field")
+    timeout = ERASE_SECONDS if common.timeout is None else common.timeout
+    erasure = _with_jobs(
+        common,
+        app,
+        lambda tasks: tasks.erase(
+            ids, field=field, dry_run=dry_run, progress=ErasureProgress(), timeout=timeout
+        ),
+    )
+    if common.as_objects:
+        common.print_object(erasure.as_dict())
+        return
+    counts = f"{counted(len(erasure.jobs), 'job')} and {counted(len(erasure.schedules), 'schedule')}"
+    for name in (*erasure.jobs, *erasure.schedules) if dry_run else ():
+        print(printable(name))
+    print(f"{'would erase' if dry_run else 'erased'} {counts}, in {counted(erasure.records, 'record')}")
 
 
 @command.command("delete")

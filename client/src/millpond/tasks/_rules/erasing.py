@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol
+from dataclasses import dataclass
+from typing import Final, Protocol
 
 from millpond._jobs.history import run_of
 from millpond._jobs.owner.commands import Described, Erase, Rewrite
@@ -18,7 +19,25 @@ from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all
 from millpond.tasks._rules.port import Port
 from millpond.tasks._rules.schedules import decode_schedule, remove_schedule
+from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import UnknownJob
+
+ERASE_SECONDS: Final = 3600.0
+"""The default timeout of an erasure, which reads all of an app's logs several times."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobErasure(AsDict):
+    """What `erase` has removed, or what a dry run would remove."""
+
+    jobs: tuple[str, ...]
+    """The IDs of the jobs, including children and jobs of which only a message was left."""
+    schedules: tuple[str, ...]
+    """The IDs of the dynamic schedules that have had the argument."""
+    records: int
+    """The number of records: messages, dead letters, and versions of statuses and steps."""
+    rewritten_bytes: int
+    """The size of the segments that were written again, on all brokers together."""
 
 
 class Logs(Protocol):
@@ -87,7 +106,7 @@ async def _replace_by_markers(jobs: Jobs, search: Search, logs: Logs, owners: Se
         ]
         if unfinished := await _send(jobs.port, commands):
             ended -= {run for run, it in search.jobs.items() if it.id in unfinished}
-            await logs.wait([f"job {job} has not finished" for job in unfinished])
+            await logs.wait([f"job {job} to end" for job in unfinished])
         else:
             await find_jobs(search, logs)
 
@@ -118,11 +137,11 @@ async def _end_jobs(jobs: Jobs, search: Search, runs: Sequence[str]) -> dict[str
             if not status.has_waiting_edit or owned_of(status).edit_ms in edit_times:
                 with suppress(UnknownJob):
                     await jobs.cancel(call.id, call.lane)
-            return f"job {call.id} has not finished; it needs a worker to stop it or to undo its steps"
+            return f"job {call.id}, which a worker has to stop, or whose steps it has to undo"
         if status.has_steps and status.has_message:  # its worker may still enqueue leftovers (rule J19)
             message = await jobs.port.find(call.lane, call.message_key)
             if message is not None and message.place == "leased":
-                return f"a worker still has job {call.id}"
+                return f"job {call.id}, which a worker still has"
         is_counted = status.phase == "done" or (call.member is not None and call.member.collects)
         then = await jobs.read(found.batch) if found.batch and is_counted else None
         if then is not None and not then.is_final:
@@ -136,7 +155,7 @@ async def _end_jobs(jobs: Jobs, search: Search, runs: Sequence[str]) -> dict[str
 
 
 def _needed_by(job: str) -> str:
-    return f"job {job} may still need the outcome of a job to erase; let it finish, or cancel it"
+    return f"job {job}, which needs an outcome that is to be erased, to finish or be cancelled"
 
 
 async def _send(port: Port, commands: Sequence[Erase | Rewrite]) -> list[str]:

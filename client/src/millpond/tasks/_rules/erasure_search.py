@@ -93,6 +93,11 @@ class Search:
         self._holders: dict[str, str] = {}
         """The id of the job of each run whose keys stay."""
 
+    @property
+    def ids(self) -> tuple[str, ...]:
+        """The ids of the jobs that were found, except those that now name a job that stays."""
+        return tuple(sorted({it.id for it in self.jobs.values()} - self._ids_of_others))
+
     def end_pass(self) -> bool:
         """Return whether the pass has learned something with which another pass could find more."""
         self.spared = set(self._of_others)

@@ -156,7 +156,7 @@ class Port(Protocol):
         """As `wait`, for the key of a job. It may skip the statuses that have `ends_by_owner`."""
 
     async def owners(self) -> list[str]:
-        """Return for each owner of jobs an id that belongs to its partition."""
+        """Return for each owner of jobs an id that belongs to its partition, in the partitions' order."""
 
 
 class Lease(Protocol):

@@ -92,15 +92,15 @@ class ClusterPort(RealPort):
         *,
         value_bytes_max: int = VALUE_BYTES_MAX,
     ) -> None:
-        self._client = client
+        self.client = client
         self._connection = client.connection
         self._lane_admin = LaneAdmin(client.connection)
         self._timeout = timeout
         self._prefix = prefix_of(app)
-        self._state = self._prefix + "state"
+        self.state_topic = self._prefix + "state"
         self._sizes = RecordSizes(client, app, value_bytes_max)
-        self._table = client.table(self._state, lazy=True, need="results")
-        self._declarations = client.table(self._state, lazy=True, need="control")
+        self._table = client.table(self.state_topic, lazy=True, need="results")
+        self._declarations = client.table(self.state_topic, lazy=True, need="control")
         self._producer = producer
         self._owns_producer = producer is None
         self._creation = asyncio.Lock()
@@ -109,14 +109,15 @@ class ClusterPort(RealPort):
         """How often `_creating` has created each lane's topics. None stands for the state topic alone."""
         self._half_made: set[str] = set()
         """The lanes whose topic exists, but whose queue may not, because creating that has failed."""
-        self.fast_path: Final = FastPath(client.connection, self._table._streams, self._state)  # noqa: SLF001 - it is not for programs
+        self.fast_path: Final = FastPath(client.connection, self._table._streams, self.state_topic)  # noqa: SLF001 - it is not for programs
 
-    def _topic(self, lane: str) -> str:
+    def topic_of(self, lane: str) -> str:
+        """Return the name of a lane's topic, which is also that of its group."""
         return self._prefix + LANE + lane
 
     async def _opened_producer(self) -> Producer[bytes, bytes]:
         if self._producer is None:
-            self._producer = self._client.producer(delivery_timeout=self._timeout)
+            self._producer = self.client.producer(delivery_timeout=self._timeout)
         return await self._producer
 
     def skew_ms(self) -> int:
@@ -138,7 +139,7 @@ class ClusterPort(RealPort):
             await producer.close()
 
     async def close(self) -> None:
-        await self._client.close()
+        await self.client.close()
 
     # --- topics -----------------------------------------------------------------------------------------
 
@@ -148,14 +149,14 @@ class ClusterPort(RealPort):
         To save time, the topics are created side by side, and the queue while the brokers still make its
         topic's files.
         """
-        create = partial(self._client.admin.create_topic, exist_ok="unchecked")
+        create = partial(self.client.admin.create_topic, exist_ok="unchecked")
         sizes = self._sizes.config_of_new_topic()
-        state = create(self._state, partitions=STATE_PARTITIONS, config={**STATE_CONFIG, **sizes})
+        state = create(self.state_topic, partitions=STATE_PARTITIONS, config={**STATE_CONFIG, **sizes})
         if lane is None:
             await state
             return
-        connection = self._client.connection
-        topic = self._topic(lane)
+        connection = self.client.connection
+        topic = self.topic_of(lane)
         answered = connection.loop.create_future()
 
         async def create_lane() -> None:
@@ -185,8 +186,8 @@ class ClusterPort(RealPort):
             # With a queue, retention spares the unsettled messages. If this caller may not create it, the
             # first worker will.
             with suppress(Forbidden):
-                topic = self._topic(lane)
-                await self._client.admin.alter_queue(topic, topic)
+                topic = self.topic_of(lane)
+                await self.client.admin.alter_queue(topic, topic)
         except BaseException:  # also a cancellation; all are raised again
             self._half_made.add(lane)
             self.fast_path.lanes.clear()
@@ -239,7 +240,7 @@ class ClusterPort(RealPort):
         """Send messages that have the same lane and priority, and no delay."""
         producer = await self._opened_producer()
         lane, key, value, priority, _ = messages[0]
-        bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
+        bound = producer.topic(self.topic_of(lane), priority=None if priority == "normal" else priority)
         trace = current_trace()
         if len(messages) == 1:
             await bound.send(
@@ -275,7 +276,7 @@ class ClusterPort(RealPort):
         when = when or {"delay": delay_ms / 1000}
         producer = await self._opened_producer()
         await producer.schedule(
-            self._topic(lane),
+            self.topic_of(lane),
             value,
             id=key,
             key=key.encode(),
@@ -290,17 +291,17 @@ class ClusterPort(RealPort):
 
     async def unschedule(self, lane: str, key: str) -> bool:
         with suppress(UnknownTopic):
-            return await (await self._opened_producer()).cancel(self._topic(lane), key)
+            return await (await self._opened_producer()).cancel(self.topic_of(lane), key)
         return False
 
     async def unschedule_many(self, lane: str, keys: list[str]) -> list[str]:
         with suppress(UnknownTopic, Forbidden):
-            return sorted(await scheduling.cancel_many(self._connection, self._topic(lane), keys))
+            return sorted(await scheduling.cancel_many(self._connection, self.topic_of(lane), keys))
         return []
 
     async def find(self, lane: str, key: str) -> Found | None:
         admin = self._lane_admin
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         with suppress(UnknownTopic):
             # Most messages were never scheduled, so the queue is asked first. A scheduled message may reach
             # the queue between the two questions, so the queue is then asked again.
@@ -321,7 +322,7 @@ class ClusterPort(RealPort):
 
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
         admin = self._lane_admin
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         await self.find(lane, key)  # which waits for a scheduled message that is being produced
         answer = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
         if answer is None:  # the queue has no such message
@@ -329,25 +330,25 @@ class ClusterPort(RealPort):
         return Withdrawal(answer.state == "cancelled", answer.may_have_run)
 
     async def retry_now(self, lane: str, key: str) -> None:
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         if message := await self._lane_admin.find_message(topic, topic, key=key.encode()):
             await self._lane_admin.retry_now(topic, topic, id=message.id)
 
     async def purge(self, lane: str) -> int:
         with suppress(UnknownTopic, UnknownGroup):
-            topic = self._topic(lane)
+            topic = self.topic_of(lane)
             return await self._lane_admin.purge(topic, topic, state="dead")
         return 0
 
     async def lanes(self) -> list[str]:
-        topics = await self._client.admin.list_topics()
+        topics = await self.client.admin.list_topics()
         names = [topic.name for topic in topics if topic.name.startswith(self._prefix)]
         lanes = [lane_in(name.removeprefix(self._prefix)) for name in names]
         return [lane for lane in lanes if lane is not None]
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         admin = self._lane_admin
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         assert place != "settled", "a queue does not list these"
         with suppress(UnknownTopic, UnknownGroup):
             if place == "scheduled":
@@ -360,7 +361,7 @@ class ClusterPort(RealPort):
         assert place != "settled", "a queue does not list these"
         if place == "scheduled":
             return await self._scheduled_page(lane, cursor)
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         step = Scan[QueueMessage]([], lambda _: None)
         with suppress(UnknownTopic, UnknownGroup):
             step = await self._lane_admin.scan_queue(
@@ -370,14 +371,14 @@ class ClusterPort(RealPort):
 
         def withdraw(keys: list[str]) -> Awaitable[dict[str, bool]]:
             chosen = [records[key] for key in map(str.encode, keys) if key in records]
-            return withdraw_unheld(self._client, topic, chosen)
+            return withdraw_unheld(self.client, topic, chosen)
 
         return Page([found_of(message) for message in step.items], withdraw, step.rest(len(step.items)))
 
     async def _scheduled_page(self, lane: str, cursor: Cursor | None) -> Page:
         try:
-            step = await self._client.admin.scan_scheduled(
-                self._topic(lane), after=cursor, each=PAGE_MESSAGES, values=True
+            step = await self.client.admin.scan_scheduled(
+                self.topic_of(lane), after=cursor, each=PAGE_MESSAGES, values=True
             )
         except UnknownTopic:
             return page_of(self, lane, [])
@@ -386,7 +387,7 @@ class ClusterPort(RealPort):
 
     async def recent(self, lane: str, place: Place, cursor: Any, since_ms: int) -> tuple[list[Written], Any]:
         assert place != "settled", "a queue does not list these"
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         with suppress(UnknownTopic, UnknownGroup):
             if place == "scheduled":
                 scheduled, ends = await scheduling.scan_recent(self._connection, topic, cursor, since_ms)
@@ -400,7 +401,7 @@ class ClusterPort(RealPort):
 
     async def written_ms(self, lane: str, key: str) -> int:
         connection = self._connection
-        topic = self._topic(lane)
+        topic = self.topic_of(lane)
         deadline = connection.deadline(None)
         with suppress(UnknownTopic):
             if message := await self._lane_admin.find_message(topic, topic, key=key.encode()):
@@ -413,7 +414,7 @@ class ClusterPort(RealPort):
 
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):
-            topic = self._topic(lane)
+            topic = self.topic_of(lane)
             queue = await self._lane_admin.describe_queue(topic, topic)
             return {
                 "ready": queue.ready,
@@ -433,8 +434,8 @@ class ClusterPort(RealPort):
 
     async def _queue_conditions(self, lane: str, key: str) -> QueueConditions:
         admin = self._lane_admin
-        topic = self._topic(lane)
-        connection = self._client.connection
+        topic = self.topic_of(lane)
+        connection = self.client.connection
         try:
             queue = await admin.lane_load(topic)
         except (UnknownTopic, UnknownGroup):  # no worker has ever come
@@ -482,7 +483,7 @@ class ClusterPort(RealPort):
         """Have commands decided by the owners of their jobs. An owner creates no topic. So if one refuses a
         command because a lane's topic is missing, this creates the topic, and asks again.
         """
-        connection = self._client.connection
+        connection = self.client.connection
         if self._sizes.is_raised:
             await self._allow(command for _, command in commands)
         for lane in list(self._half_made):
@@ -504,7 +505,7 @@ class ClusterPort(RealPort):
 
     async def _create_for_owner(self, full_name: str) -> None:
         """Create the topic that an owner has missed: that of a lane, or one of its priority topics."""
-        connection = self._client.connection
+        connection = self.client.connection
         name = full_name[full_name.find(self._prefix + LANE) :]  # without the prefix of a tenant
         stem = name.rpartition(".")[0]
         is_priority_topic = any(name == companion(stem, priority) for priority in PRIORITIES)
@@ -534,9 +535,9 @@ class ClusterPort(RealPort):
         return await self.wait(key, version, seconds, awaits_job=True)
 
     async def owners(self) -> list[str]:
-        connection = self._client.connection
+        connection = self.client.connection
         try:
-            view = await connection.topic(self._state, connection.deadline(None))
+            view = await connection.topic(self.state_topic, connection.deadline(None))
         except UnknownTopic:
             return []
         # Try the ids "0", "1" and so on, until one has been found for each partition.
@@ -547,7 +548,7 @@ class ClusterPort(RealPort):
             ids.setdefault(partition_of(f"{JOB}{number}".encode(), partitions), str(number))
             if len(ids) == partitions:
                 break
-        return list(ids.values())
+        return [ids[partition] for partition in range(partitions)]
 
     # --- workers ----------------------------------------------------------------------------------------
 
@@ -563,8 +564,8 @@ class ClusterPort(RealPort):
         self, lane: str, concurrency: int, rate: float | None, fair: str | None, *, handlers: int
     ) -> AsyncIterator[LaneWorker]:
         await self._create(lane)
-        topic = self._topic(lane)
-        worker = self._client.worker(
+        topic = self.topic_of(lane)
+        worker = self.client.worker(
             topic,
             group=topic,
             concurrency=concurrency,

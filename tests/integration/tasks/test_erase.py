@@ -1,0 +1,257 @@
+"""Erasing jobs leaves none of their data on any broker's disk, and other jobs as they were (rule J29)."""
+
+import threading
+from contextlib import closing, suppress
+
+import pytest
+
+from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownJob
+from millpond.tasks import App, JobCancelled, JobFailed, current
+from millpond.testing import LocalCluster
+from tests.integration.tasks.conftest import working
+from tests.support.waiting import WAIT_SECONDS, block_until
+
+
+@pytest.fixture(scope="module")
+def brokers():
+    with LocalCluster(3) as made:
+        yield made
+
+
+@pytest.fixture
+def app(brokers, name):
+    with closing(App(name, bootstrap=brokers.bootstrap, timeout=WAIT_SECONDS)) as made:
+        yield made
+
+
+@pytest.fixture
+def ann(name):
+    """A customer whose name no other test stores."""
+    return f"ann<{name}>"
+
+
+@pytest.fixture
+def bob(name):
+    return f"bob<{name}>"
+
+
+def files_with(brokers, secret):
+    found = []
+    for path in brokers.data_dir.rglob("*"):
+        with suppress(OSError):  # it was removed meanwhile
+            if path.is_file() and path.parent != brokers.data_dir and secret.encode() in path.read_bytes():
+                found.append(str(path.relative_to(brokers.data_dir)))
+    return found
+
+
+def erased(app, brokers, customer):
+    assert files_with(brokers, customer)
+    erasure = app.erase(field=f"customer={customer}", timeout=WAIT_SECONDS)
+    assert files_with(brokers, customer) == []
+    return erasure
+
+
+def states(app):
+    return {it.id: it.state for it in app.jobs(limit=1000)}
+
+
+def until_state(job, state):
+    block_until(lambda: job.info().state == state)
+
+
+@pytest.mark.everyday
+def test_nothing_is_left_of_a_customers_jobs_in_any_state(app, brokers, ann, bob):
+    undone = []
+
+    @app.task(name="shout", rate=1000)
+    def shout(text: str) -> str:
+        return text + "!"
+
+    @app.task(name="mail", retries=[3600], priority="high")
+    def mail(customer: str, kind: str) -> str:
+        job = current()
+        if kind == "retrying":
+            raise OSError(customer)
+        if kind == "sleeping":
+            job.step("large", lambda: customer * 300)
+            for _ in range(30):
+                job.emit(customer * 5)
+            job.call("child", shout.later(customer))
+            try:
+                job.sleep("later", 86400)
+            except JobCancelled:
+                with job.undoing():
+                    job.call("undo", shout.later(customer))
+                    job.step("note", undone.append, customer)
+                raise
+        return customer
+
+    @app.task(name="fail", retries=0, queue="other", order="{customer}", on_failed="pause")
+    def fail(customer: str) -> None:
+        raise OSError(customer)
+
+    def enqueue(customer):
+        jobs = {
+            "done": mail.enqueue(customer, "done"),
+            "retrying": mail.enqueue(customer, "retrying"),
+            "failed": fail.enqueue(customer),
+        }
+        waiting = [
+            mail.enqueue(customer, "sleeping"),
+            mail.using(delay=86400).enqueue(customer, "done"),
+            fail.enqueue(customer),
+        ]
+        for state, job in jobs.items():
+            until_state(job, state)
+        block_until(lambda: waiting[0].info().step == "later")
+        waiting[0].signal(f"for {customer}", customer)
+        waiting[0].send_message("chat", customer)
+        block_until(lambda: waiting[0].info().step == "later")
+        app.schedules.set(f"report-{len(app.schedules.list())}", mail.prepare(customer, "done"), every=86400)
+
+    with working(app):
+        enqueue(bob)
+        of_bob = states(app)
+        enqueue(ann)
+        of_ann = states(app).keys() - of_bob.keys()
+        dry = app.erase(field=f"customer={ann}", dry_run=True)
+        assert (set(dry.jobs), dry.schedules) == (of_ann, ("report-1",))
+        assert states(app).keys() == of_ann | of_bob.keys()
+
+        erasure = erased(app, brokers, ann)
+        assert len(erasure.jobs) == len(of_ann) + 2  # the clean-up's child, and the unread message
+        assert undone == [ann]
+        assert states(app) == of_bob
+        assert [it.id for it in app.schedules.list()] == ["report-0"]
+        assert app.erase(field=f"customer={ann}").jobs == ()
+        for job in of_ann:
+            with pytest.raises(UnknownJob):
+                app.job(job).retry()
+        until_state(fail.enqueue(ann), "failed")  # her value is no longer paused
+
+
+def test_a_parent_keeps_all_but_what_it_has_of_an_erased_child(app, brokers, ann, bob):
+    @app.task(name="bill", retries=0)
+    def bill(customer: str, fails: bool) -> str:
+        if fails:
+            raise OSError(customer)
+        return customer * 200
+
+    @app.task(name="all", retries=0)
+    def bill_all(fails: bool) -> int:
+        bills = current().call_many("bills", [bill.later(ann, fails), bill.later(bob, False)])
+        current().wait("approved")
+        return len(bills)
+
+    with working(app):
+        waiting, failed = bill_all.enqueue(False), bill_all.enqueue(True)
+        until_state(failed, "failed")
+        block_until(lambda: waiting.info().step == "approved")
+        with pytest.raises(ErasureIncomplete) as raised:
+            app.erase(field=f"customer={ann}", timeout=3)
+        assert waiting.id in raised.value.remaining
+        waiting.signal("approved")
+        assert waiting.result(WAIT_SECONDS) == 2
+
+        assert len(erased(app, brokers, ann).jobs) == 2
+        assert waiting.result() == 2
+        assert [it.result for it in app.jobs(task="bill")] == [bob * 200] * 2
+        failed.retry()
+        with pytest.raises(JobFailed):
+            failed.result(WAIT_SECONDS)
+        assert files_with(brokers, ann) == []
+
+
+def test_a_job_that_is_now_another_customers_loses_only_its_earlier_values(app, brokers, ann, bob):
+    @app.task(name="visit")
+    def visit(customer: str) -> str:
+        seen = current().step("look", lambda: customer * 300)
+        if customer == ann:
+            current().continue_as(visit.prepare(bob))
+        current().wait("go")
+        return seen
+
+    @app.task(name="ship")
+    def ship(address: str) -> str:
+        return address
+
+    @app.task(name="order")
+    def order(customer: str) -> None:
+        current().continue_as(ship.prepare(customer))
+
+    with working(app):
+        ship_later = app.task(name="later")(lambda customer: customer).using(id="sync", debounce=3600)
+        ship_later.enqueue(ann)
+        debounced = ship_later.enqueue(bob)
+        visiting, shipped = visit.enqueue(ann), order.enqueue(ann)
+        shipped.result(WAIT_SECONDS)
+        block_until(lambda: visiting.info().step == "go")
+
+        assert erased(app, brokers, ann).jobs == (shipped.id,)
+        assert states(app) == {debounced.id: "scheduled", visiting.id: "scheduled"}
+        visiting.signal("go")
+        assert visiting.result(WAIT_SECONDS) == bob * 300
+
+
+def test_a_running_job_is_erased_only_once_it_has_stopped(app, brokers, ann):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @app.task(name="slow")
+    def slow(customer: str) -> str:
+        current().progress(1, note=customer)
+        has_begun.set()
+        may_end.wait(WAIT_SECONDS)
+        return customer
+
+    with working(app):
+        job = slow.enqueue(ann)
+        assert has_begun.wait(WAIT_SECONDS)
+        with pytest.raises(ErasureIncomplete) as raised:
+            app.erase([job.id], timeout=1)
+        assert job.id in raised.value.remaining
+        may_end.set()
+        assert erased(app, brokers, ann).jobs == (job.id,)
+
+
+def test_a_batch_goes_on_without_an_erased_member(app, brokers, ann, bob):
+    bill = app.task(name="bill")(lambda customer: 1)
+    report = app.task(name="report")(lambda: "sent")
+    batch = bill.enqueue_many([(ann,), (bob,)], then=report.later())
+    assert len(erased(app, brokers, ann).jobs) == 1
+    with working(app):
+        block_until(lambda: sorted(states(app).values()) == ["done", "expired"])
+    assert batch.then.info().state == "expired"
+
+
+def test_an_erased_id_can_be_used_again(app, brokers, ann, bob):
+    echo = app.task(name="echo")(lambda customer: customer).using(id="one")
+    with working(app):
+        echo.enqueue(ann).result(WAIT_SECONDS)
+        assert app.erase(["one"]).jobs == ("one",)
+        assert echo.enqueue(bob).result(WAIT_SECONDS) == bob
+        assert app.erase(field=f"customer={ann}").jobs == ()
+    assert (files_with(brokers, ann), states(app)) == ([], {"one": "done"})
+
+
+def test_an_erase_fails_for_as_long_as_a_broker_is_down(app, brokers, ann):
+    app.task(name="echo")(lambda customer: customer).enqueue(ann)
+    brokers.stop(3)
+    try:
+        for _ in range(2):
+            with pytest.raises(ErasureIncomplete):
+                app.erase(field=f"customer={ann}")
+    finally:
+        brokers.restart(3)
+    app.erase(field=f"customer={ann}")
+    assert files_with(brokers, ann) == []
+
+
+@pytest.mark.parametrize("wanted", [{}, {"field": "customer"}, {"field": "customer="}, {"ids": "one"}])
+def test_a_call_that_names_nobody_is_rejected(app, wanted):
+    with pytest.raises(InvalidConfig):
+        app.erase(**wanted)
+
+
+def test_an_app_in_a_directory_rejects_an_erase(tmp_path):
+    with closing(App("shop", directory=tmp_path)) as app, pytest.raises(InvalidRequest):
+        app.erase(["one"])
