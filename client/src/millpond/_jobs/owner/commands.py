@@ -24,7 +24,7 @@ from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, InvalidConfig, MillpondError
-from millpond.wire.feature_levels import JOB_ERASURE_LEVEL, ONCE_UPGRADED, ORDER_PAUSES_LEVEL
+from millpond.wire.feature_levels import ERASURES_LEVEL, ONCE_UPGRADED, ORDER_PAUSES_LEVEL
 from millpond.wire.jobs import LINE
 
 CUT: Final = Raw(b'"cut"')
@@ -510,7 +510,7 @@ Command: TypeAlias = (
 
 def check_level(command: Command, level: int) -> None:
     """Raise InvalidConfig if an owner of this feature level would not understand all of a command."""
-    if level < JOB_ERASURE_LEVEL and isinstance(command, Erasing):
+    if level < ERASURES_LEVEL and isinstance(command, Erasing):
         raise needs_upgrade("erase")
     if level >= ORDER_PAUSES_LEVEL:
         return

@@ -167,6 +167,13 @@ async def listed(connection: Connection, started: Started, deadline: Deadline) -
     return next((it for it in response.erasures if it.number == started.number), pb.ListedErasure())
 
 
+async def is_incomplete(connection: Connection, topic: str, deadline: Deadline) -> bool:
+    """Whether the topic's latest erasure is unfinished, or has found files that were set aside."""
+    request = pb.ListErasuresRequest(topic_id=(await connection.topic(topic, deadline)).topic_id)
+    response = await connection.call_any(ERASURES, "List", request, deadline)
+    return any(it.waiting or it.set_aside for it in response.erasures[-1:])
+
+
 async def remaining_at(connection: Connection, broker: int, erasures: Iterable[Started]) -> list[str]:
     """Ask a broker what it still has to do. The result is empty if it does not respond."""
 
