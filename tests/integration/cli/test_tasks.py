@@ -367,7 +367,6 @@ def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
     for was_paused in (True, False):
         resumed = cli.json("tasks", "resume", name, "--order", "acme")
         assert resumed == [{"order": "acme", "was_paused": was_paused, "is_paused": False, "skipped": None}]
-        assert resumed == [{"order": "acme", "was_paused": was_paused, "skipped": None}]
 
 
 def test_jobs_are_erased_by_field_or_id(cli: Cli, shop, name):
