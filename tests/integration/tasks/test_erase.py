@@ -235,13 +235,13 @@ def test_an_erased_id_can_be_used_again(app, brokers, ann, bob):
 
 def test_an_erase_fails_for_as_long_as_a_broker_is_down(app, brokers, ann):
     app.task(name="echo")(lambda customer: customer).enqueue(ann)
-    brokers.stop(3)
+    brokers.stop(2)
     try:
         for _ in range(2):
             with pytest.raises(ErasureIncomplete):
                 app.erase(field=f"customer={ann}")
     finally:
-        brokers.restart(3)
+        brokers.restart(2)
     app.erase(field=f"customer={ann}")
     assert files_with(brokers, ann) == []
 
