@@ -232,7 +232,7 @@ def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:
 def changes_of(writes: Sequence[Write], now_ms: int) -> Changes:
     """Return the changes that the index would read from `batch_of(writes, now_ms)`."""
     changes = []
-    for key, value, ttl_ms, mark, _, _, _ in writes:
+    for key, value, ttl_ms, mark, _, _ in writes:
         expires_ms = NEVER if ttl_ms is None else now_ms + ttl_ms
         header = None if mark is None else _header_of(mark)
         changes.append((key.encode(), None if value is None else expires_ms, header))

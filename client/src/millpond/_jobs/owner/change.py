@@ -65,8 +65,6 @@ class Write(NamedTuple):
     """For the record of a job: what `value` has, so that nobody decodes what was just encoded."""
     effects: Sequence[Effect] = ()
     """What follows from that status. The owner begins it after the commit."""
-    is_forced: bool = False
-    """Whether a deletion gets its tombstone even if the key is absent."""
 
 
 class Partition(Protocol):
@@ -128,6 +126,8 @@ class Change:
         """About how much was read and written, which bounds a batch and the time to decide it."""
         self.tokens: dict[str, str] = {}
         """The tokens that were made, by the key of their job. No earlier leader can have produced them."""
+        self._buried: set[str] = set()
+        """The keys that get a tombstone even if they are absent."""
         self._undo: list[tuple[str, Write | None]] = []
         """For each write in order: its key, and the write of this change that it has replaced."""
 
@@ -169,6 +169,11 @@ class Change:
         if self.has(key):
             self.write(key, None)
 
+    def write_tombstone(self, key: str) -> None:
+        """As `delete`, even if the key is absent."""
+        self._buried.add(key)
+        self.write(key, None)
+
     def keys_since(self, savepoint: int) -> list[str]:
         """Return the keys that were written since a savepoint, each once."""
         return list(dict(self._undo[savepoint:]))
@@ -188,5 +193,5 @@ class Change:
         return [
             write
             for write in self.written.values()
-            if write.value is not None or write.is_forced or self.partition.has(write.key)
+            if write.value is not None or write.key in self._buried or self.partition.has(write.key)
         ]

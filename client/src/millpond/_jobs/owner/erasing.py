@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, TaskCall, encode
 from millpond._jobs.history import Entry, Raised, decode_chunk, run_of
-from millpond._jobs.owner.change import Change, Write
+from millpond._jobs.owner.change import Change
 from millpond._jobs.owner.commands import Answer, Copies, Done, Erase, Rewrite
 from millpond._jobs.owner.effects import edit_key, edit_of, owed_effects
 from millpond._jobs.owner.finalizing import is_undecided
@@ -57,7 +57,7 @@ def rewrite(change: Change, command: Rewrite) -> Answer:
     record = change.read(key)
     copies = command.copies
     if record is None or copies is None:
-        change.add(Write(key, None, is_forced=True))  # an earlier tombstone is erased with the values
+        change.write_tombstone(key)  # an earlier tombstone is erased with the values
         return Done()
     status = load(change, command.job)
     value = without_copies(key, record.value, copies)
