@@ -39,7 +39,7 @@ def files_with(brokers, secret):
     found = []
     for path in brokers.data_dir.rglob("*"):
         with suppress(OSError):  # it was removed meanwhile
-            if path.is_file() and path.parent != brokers.data_dir and secret.encode() in path.read_bytes():
+            if path.is_file() and secret.encode() in path.read_bytes():
                 found.append(str(path.relative_to(brokers.data_dir)))
     return found
 
