@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import threading
 from contextlib import closing
@@ -371,7 +372,7 @@ def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
 
 def test_jobs_are_erased_by_field_or_id(cli: Cli, shop, name):
     first, second, third = (shop[0].enqueue(a, 0).id for a in (1, 2, 3))
-    assert cli.text("tasks", "erase", name, "--field", "a=1", "--dry-run").splitlines()[:-1] == [first]
-    (erased,) = cli.json("tasks", "erase", name, second, "--field", "a=1")
-    assert erased["jobs"] == sorted([first, second])
+    erase = ("tasks", "erase", name, "--field", "a=1")  # it may print its progress on stderr
+    assert cli.run(*erase, "--dry-run").stdout.decode().splitlines()[:-1] == [first]
+    assert json.loads(cli.run(*erase, second, "-o", "json").stdout)["jobs"] == sorted([first, second])
     assert [job["id"] for job in cli.json("tasks", "list", name)] == [third]
