@@ -9,7 +9,7 @@ from typing import Final
 
 from millpond._core.queue_topics import dead_letters
 from millpond._transport.admin.erasures import is_incomplete
-from millpond.admin.erasures import Begun, Erasure
+from millpond.admin._erasures import Begun, Erasure
 from millpond.tasks._rules.erasing import JobErasure, erase_jobs, find_jobs
 from millpond.tasks._rules.erasure_search import Search
 from millpond.tasks._rules.jobs import Jobs

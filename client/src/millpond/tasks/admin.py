@@ -33,7 +33,7 @@ from millpond.tasks._output import JobOutput
 from millpond.tasks._queues import AppQueue, described_queue
 from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.describing import with_steps
-from millpond.tasks._rules.erasing import ERASE_SECONDS, JobErasure
+from millpond.tasks._rules.erasing import JobErasure
 from millpond.tasks._rules.filters import JobFilter, is_chosen, states_for
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.leftovers import UNREAD_MESSAGE
@@ -57,11 +57,12 @@ from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each, retry_i
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.companions import Priority
 from millpond.wire.durations import Duration
+from millpond.wire.erasures import ERASURE_SECONDS_MAX
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob, UnknownTopic
 
 if TYPE_CHECKING:
+    from millpond.admin._erasures import Erasure
     from millpond.admin.demand import QueueDemand
-    from millpond.admin.erasures import Erasure
     from millpond.client import Client
     from millpond.producer import Producer
 
@@ -533,7 +534,7 @@ class JobCalls:
         field: str | None = None,
         dry_run: bool = False,
         progress: Callable[[Erasure], object] | None = None,
-        timeout: Duration = ERASE_SECONDS,
+        timeout: Duration = ERASURE_SECONDS_MAX,
     ) -> JobErasure:
         """Permanently erase jobs from every disk of the cluster, with their children and unread messages.
 

@@ -29,7 +29,7 @@ from millpond.tasks._advice import check_options, missing_attribute
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import checked_names, import_all
-from millpond.tasks._rules.erasing import ERASE_SECONDS, JobErasure
+from millpond.tasks._rules.erasing import JobErasure
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._rules.pauses import PausedOrder, pause_order, resume_order
@@ -43,10 +43,11 @@ from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
 from millpond.wire.durations import Duration
+from millpond.wire.erasures import ERASURE_SECONDS_MAX
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from millpond.admin.erasures import Erasure
+    from millpond.admin._erasures import Erasure
     from millpond.tasks.outbox import Outbox
     from millpond.tasks.worker import Worker
 
@@ -684,7 +685,7 @@ class App:
         field: str | None = None,
         dry_run: bool = False,
         progress: Callable[[Erasure], object] | None = None,
-        timeout: Duration = ERASE_SECONDS,
+        timeout: Duration = ERASURE_SECONDS_MAX,
     ) -> JobErasure:
         """Permanently erase jobs from every disk of the cluster, with their children and unread messages.
 
@@ -721,7 +722,7 @@ class App:
         field: str | None = None,
         dry_run: bool = False,
         progress: Callable[[Erasure], object] | None = None,
-        timeout: Duration = ERASE_SECONDS,
+        timeout: Duration = ERASURE_SECONDS_MAX,
     ) -> JobErasure:
         """Permanently erase jobs from every disk of the cluster, with their children and unread messages.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Protocol
 
 from millpond._jobs.history import run_of
 from millpond._jobs.owner.commands import Described, Erase, Rewrite
@@ -21,9 +21,6 @@ from millpond.tasks._rules.port import Port
 from millpond.tasks._rules.schedules import decode_schedule, remove_schedule
 from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import UnknownJob
-
-ERASE_SECONDS: Final = 3600.0
-"""The default timeout of an erasure, which reads all of an app's logs several times."""
 
 
 @dataclass(frozen=True, kw_only=True)
