@@ -59,7 +59,6 @@ def until_state(job, state):
     block_until(lambda: job.info().state == state)
 
 
-@pytest.mark.everyday
 def test_nothing_is_left_of_a_customers_jobs_in_any_state(app, brokers, ann, bob):
     undone = []
 
@@ -213,7 +212,22 @@ def test_a_running_job_is_erased_only_once_it_has_stopped(app, brokers, ann):
         assert erased(app, brokers, ann).jobs == (job.id,)
 
 
-def test_a_batch_goes_on_without_an_erased_member(app, brokers, ann, bob):
+def test_a_debounced_call_that_waits_for_another_customers_job_is_dropped(app, brokers, ann, bob):
+    @app.task(name="sync")
+    def sync(customer: str) -> str:
+        current().wait("go")
+        return customer
+
+    with working(app):
+        job = sync.using(id="sync", debounce=0.01).enqueue(bob)
+        block_until(lambda: job.info().step == "go")
+        sync.using(id="sync", debounce=0.01).enqueue(ann)
+        assert erased(app, brokers, ann).jobs == ()
+        job.signal("go")
+        assert job.result(WAIT_SECONDS) == bob
+
+
+def test_a_continuation_expires_without_the_result_of_an_erased_member(app, brokers, ann, bob):
     bill = app.task(name="bill")(lambda customer: 1)
     report = app.task(name="report")(lambda: "sent")
     batch = bill.enqueue_many([(ann,), (bob,)], then=report.later())
@@ -223,6 +237,7 @@ def test_a_batch_goes_on_without_an_erased_member(app, brokers, ann, bob):
     assert batch.then.info().state == "expired"
 
 
+@pytest.mark.everyday
 def test_an_erased_id_can_be_used_again(app, brokers, ann, bob):
     echo = app.task(name="echo")(lambda customer: customer).using(id="one")
     with working(app):
