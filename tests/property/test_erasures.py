@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
 from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownTopic
 from millpond.wire.erasures import KEYS_MAX, Erasing
 from millpond_broker.coordinators.host import MachineHost
+from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.replication.cleaner import Cleaner
 from tests.sim import erasures
 from tests.sim.cluster.process import DATA_DIR
@@ -121,6 +123,26 @@ def test_an_open_transaction_that_has_scheduled_a_message_holds_up_the_erase():
         await within(60, lambda: is_finished(world))
         await asyncio.sleep(5)
         assert (holders(world), [value for _, value in await read(client)]) == ([], [BOB] * 21)
+
+    play(story)
+
+
+def test_an_erase_waits_for_a_dead_letter_that_is_being_written():
+    async def story(world, client):
+        await fill(client)
+        await client.admin.alter_queue("events", "mail", order="key")
+        world.may_be_logged = lambda _message: True
+        async with client.worker("events", group="mail") as worker:
+            with patch.object(Letters, "has_next", False):
+                message, *_ = await worker.poll(1)
+                message.reject(ANN.decode())
+                await asyncio.sleep(1)
+                erasing = asyncio.create_task(client.admin.erase("events", keys=[b"ann"]))
+                await asyncio.sleep(1)
+                assert not world.image.erasures
+            await erasing
+        await asyncio.sleep(5)
+        assert holders(world) == []
 
     play(story)
 

@@ -61,6 +61,7 @@ BODIES = {
     "/v1/sign-in": dict.fromkeys(("issuer", "code", "verifier", "redirect_uri", "nonce"), "x"),
     "/v1/topics": {"name": "new"},
     "/v1/topics/{topic}": {"partitions": 2},
+    "/v1/topics/{topic}/erase": {"keys": ["ann"]},
     "/v1/topics/{topic}/messages": [{"value": "v"}],
 }
 QUERIES = {

@@ -270,3 +270,11 @@ def test_a_call_that_names_nobody_is_rejected(app, wanted):
 def test_an_app_in_a_directory_rejects_an_erase(tmp_path):
     with closing(App("shop", directory=tmp_path)) as app, pytest.raises(InvalidRequest):
         app.erase(["one"])
+
+
+def test_a_customer_whose_id_differs_only_in_case_is_kept(app):
+    @app.task(name="bill")
+    def bill(customer: str) -> None: ...
+
+    erased, _ = bill.enqueue("cus_aB1"), bill.enqueue("cus_Ab1")
+    assert app.erase(field="customer=cus_aB1", dry_run=True).jobs == (erased.id,)

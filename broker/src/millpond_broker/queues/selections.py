@@ -229,7 +229,9 @@ class _Search:
         known_end = 0
         if table.has_letters and State.SETTLED not in self.selection.states:
             known_end = table.records.known_end
-            known = chain.from_iterable(table.records.offsets_of(order_key(key)) for key in keys)
+            # A message whose dead letter is being written has left its key's line.
+            dying = table.letters.offsets() if State.DEAD in self.selection.states else []
+            known = chain(dying, *(table.records.offsets_of(order_key(key)) for key in keys))
         offsets = [at for at in known if start <= at < min(end, known_end)]
         async with self.index.lock:
             unknown = Range(max(start, known_end, self.log.records.start), end)

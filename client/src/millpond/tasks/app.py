@@ -697,7 +697,7 @@ class App:
         Args:
             ids: The IDs of jobs to erase. Unknown IDs are ignored.
             field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
-                The value matches in any case, and in any item of a list.
+                Case matters, and any item of a list can match.
             dry_run: Find the jobs without changing anything.
             progress: A function that is called regularly with what remains. It must not block.
             timeout: Seconds to wait. All of the app's topics are read several times.
@@ -734,7 +734,7 @@ class App:
         Args:
             ids: The IDs of jobs to erase. Unknown IDs are ignored.
             field: Erase the jobs with this argument, as `NAME=VALUE`, or `NAME.PART=VALUE` for a nested one.
-                The value matches in any case, and in any item of a list.
+                Case matters, and any item of a list can match.
             dry_run: Find the jobs without changing anything.
             progress: A function that is called regularly with what remains. It must not block.
             timeout: Seconds to wait. All of the app's topics are read several times.

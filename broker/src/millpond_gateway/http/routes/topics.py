@@ -9,7 +9,6 @@ import msgspec
 
 from millpond.admin import ClusterStatus, Erasure, TopicDescription, TopicSetting
 from millpond.errors import InvalidRequest, Unauthenticated
-from millpond.wire.erasures import ERASURE_SECONDS_MAX
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Partition, Seconds, TopicName
 from millpond_gateway.http.pages import Next, Page, page_of
@@ -47,7 +46,7 @@ class ErasedKeys(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     keys: list[Text]
     dry_run: bool = False
-    timeout: Annotated[Seconds, msgspec.Meta(description="Seconds to wait.")] = ERASURE_SECONDS_MAX
+    timeout: Annotated[Seconds, msgspec.Meta(description="Seconds to wait.")] = 3600
 
 
 class Topics(msgspec.Struct, kw_only=True):

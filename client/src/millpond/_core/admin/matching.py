@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final
@@ -30,6 +30,8 @@ JOINED_MAX: Final = 4
 
 _ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])++')
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
+
+Fold = Callable[[str], str]
 
 
 class _Number(str):
@@ -83,8 +85,15 @@ def has_field(field: str, value: bytes | None) -> bool:
     be in double quotes, and numbers are compared by value. JSON with more than 1,000,000 keys and values is
     not parsed, and has no fields.
     """
-    if not field:
-        return True
+    return not field or _has_field(field, value, _folded)
+
+
+def has_exact_field(field: str, value: bytes | None) -> bool:
+    """Like `has_field`, but a text must match exactly, since `aB1` and `Ab1` may be two customers."""
+    return _has_field(field, value, str)
+
+
+def _has_field(field: str, value: bytes | None, fold: Fold) -> bool:
     value = value or b""
     with suppress(ValueError, RecursionError):  # it is no JSON, or too much
         whole = value.decode(json.detect_encoding(value), "surrogatepass")
@@ -93,27 +102,27 @@ def has_field(field: str, value: bytes | None) -> bool:
         for separator in ("=", ": "):
             path, has_value, wanted = field.partition(separator)
             found = _at(root, path.strip())
-            if found and (not has_value or _has_value(found, wanted.strip())):
+            if found and (not has_value or _has_value(found, wanted.strip(), fold)):
                 return True
     return False
 
 
-def _has_value(found: list[Any], wanted: str) -> bool:
+def _has_value(found: list[Any], wanted: str, fold: Fold) -> bool:
     """Whether one of these JSON values is what a person means by `wanted`."""
-    if _has_whole_text((each if isinstance(each, str) else json.dumps(each) for each in found), wanted):
+    if _has_whole_text((each if isinstance(each, str) else json.dumps(each) for each in found), wanted, fold):
         return True
     with suppress(ValueError, ArithmeticError):  # it is no JSON string, or an exponent is out of range
         if wanted.startswith('"'):
-            return _has_whole_text((each for each in found if type(each) is str), json.loads(wanted))
+            return _has_whole_text((each for each in found if type(each) is str), json.loads(wanted), fold)
         if _NUMBER.fullmatch(wanted):
             return Decimal(wanted) in (Decimal(each) for each in found if isinstance(each, _Number))
     return False
 
 
-def _has_whole_text(texts: Iterator[str], wanted: str) -> bool:
-    wanted = _folded(wanted)
+def _has_whole_text(texts: Iterator[str], wanted: str, fold: Fold) -> bool:
+    wanted = fold(wanted)
     short_enough = (text for text in texts if len(text) <= JOINED_MAX * len(wanted))
-    return wanted in map(_folded, short_enough)
+    return wanted in map(fold, short_enough)
 
 
 def _at(root: Any, whole_path: str) -> list[Any]:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec import json
 
-from millpond._core.admin.matching import has_field
+from millpond._core.admin.matching import has_exact_field
 from millpond._jobs.call import TaskCall, decode_call
 from millpond._jobs.history import Entry, decode_chunk, digest_of, run_of
 from millpond._jobs.ids import id_of_named_batch
@@ -111,14 +111,14 @@ class Search:
     def matches(self, call: TaskCall) -> bool:
         """Whether a call has the wanted argument."""
         wrapper = _WRAPPED.get(call.task, "")
-        return self._field is not None and has_field(wrapper + self._field, bytes(call.arguments))
+        return self._field is not None and has_exact_field(wrapper + self._field, bytes(call.arguments))
 
     def is_of_another(self, call: TaskCall) -> bool:
         """Whether a call has another value in the argument, so that it belongs to another customer."""
         arguments = bytes(call.arguments)
-        if self._field is None or call.id in self._named or not has_field(self._path, arguments):
+        if self._field is None or call.id in self._named or not has_exact_field(self._path, arguments):
             return False
-        return not (self.matches(call) or has_field(f"{self._path}=null", arguments))
+        return not (self.matches(call) or has_exact_field(f"{self._path}=null", arguments))
 
     def _takes(self, call: TaskCall) -> bool:
         """Note a call if it is wanted, and return whether it is."""
