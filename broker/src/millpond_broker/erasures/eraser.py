@@ -23,8 +23,11 @@ from millpond_broker.core.metadata.image import Erasure, MetadataImage
 from millpond_broker.metadata.mapper import escaped
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
+from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.schedules.erasing import cancel_all
+from millpond_broker.schedules.log import ScheduledLog
 from millpond_broker.storage.cleaning import CleanedSegment
 from millpond_broker.storage.log import Log
 
@@ -133,6 +136,9 @@ class Eraser:
                 # After an election in doubt, a recorded trim may have to be made again.
                 lacks_trim = not _is_trimmed(host.partition.leading()[0], erasure, host.partition.key)
                 if host not in ends and (host.partition.key in erasure.untrimmed or lacks_trim):
+                    # A standby's scheduled messages are from its time as a primary, with other topic ids.
+                    if isinstance(host, ScheduledLog) and self._metadata.image.role.name == "standby":
+                        topic_ids |= await cancel_all(host)
                     ends[host] = host.trim_obsolete(topic_ids)
         for erasure in erasures:
             ends = self._progress_of(erasure).trim_ends
@@ -179,6 +185,8 @@ class Eraser:
         if log.has_asides:
             raise BrokerNotReady(reason="this replica is being copied again after damage")
         if not all(_is_trimmed(log, erasure, partition.key) for erasure in erasures):
+            if partition.leader and partition.topic_id == self._metadata.image.role.staging_id:
+                deletion.trim_mirrored(partition, erasing.trimmed_to)  # it has no coordinator (rule E6)
             raise BrokerNotReady(reason="this replica has not been trimmed yet")
         progress = {erasure.number: self._progress_of(erasure) for erasure in erasures}
 

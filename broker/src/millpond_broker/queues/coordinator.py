@@ -83,6 +83,10 @@ class QueueCoordinator:
         """Serve until the leadership ends."""
         await self.host.run(self._purge_deleted_topics)
 
+    def of_missing_topics(self) -> set[tuple[str, str]]:
+        """Return the groups and topic ids that have stored progress, although this broker lacks the topic."""
+        return {(group, topic_id) for group, topic_id in self._machine.topics() if not self._exists(topic_id)}
+
     async def _purge_deleted_topics(self) -> None:
         """Periodically delete the stored progress of queues whose topics were deleted (rule G9).
 
@@ -93,9 +97,7 @@ class QueueCoordinator:
             await asyncio.sleep(FORGET_SECONDS)
             self._shares.forget_idle(self._clock.monotonic())
             missing_before = missing
-            missing = {
-                (group, topic_id) for group, topic_id in self._machine.topics() if not self._exists(topic_id)
-            }
+            missing = self.of_missing_topics()
             for group, topic_id in missing & missing_before:
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._release(group)
@@ -139,8 +141,11 @@ class Queues:
         await self._coordinators.run()
 
     def hosts(self) -> Iterator[MachineHost]:
-        """Yield the hosts of the coordinators that serve on this broker."""
-        return (coordinator.host for coordinator in self._coordinators.serving())
+        """Yield the hosts of the coordinators that serve on this broker, for erasures. In a standby, those
+        wait until the progress from its time as a primary is purged (rule E6).
+        """
+        is_standby = self._metadata.image.role.is_standby
+        return (it.host for it in self._coordinators.serving() if not (is_standby and it.of_missing_topics()))
 
     async def ask(self, request: messages.Request) -> messages.Answer:
         """Return the reply of the group's coordinator, on whichever broker that is.

@@ -95,6 +95,7 @@ class ErasureService:
             request.digests,
             internal_ids=(QUEUES.topic_id, SCHEDULED.topic_id),
             principal="" if call_gate is None else call_gate.caller.name,
+            staged_ends=tuple(request.staged_ends),
         )
         return pb.BeginErasureResponse(number=await self._broker.eraser().begin(command))
 
@@ -102,20 +103,26 @@ class ErasureService:
         image = self._broker.metadata()
         if image.version < request.first:
             raise BrokerNotReady(reason="its metadata is behind the client's")
-        of_topic = [it for it in image.erasures if it.logs[0].topic_id == request.topic_id]
+        of_topic = [it for it in image.erasures if request.topic_id in (it.logs[0].topic_id, b"")]
         erasures = [it for it in of_topic if it.number >= request.first]
         remaining = dict.fromkeys(line for it in erasures for line in self._broker.eraser().remaining(it))
         return pb.ListErasuresResponse(
             erasures=[_listed(it, with_keys=request.with_keys) for it in erasures],
             remaining=list(remaining)[:REMAINING_MAX],
+            last=0 if request.topic_id else image.last_erasure,
         )
 
 
 def _listed(erasure: Erasure, *, with_keys: bool) -> pb.ListedErasure:
     begun = None
     if with_keys:
-        by_topic = groupby(erasure.logs, lambda log: log.topic_id)
-        topics = [pb.ErasedTopic(topic_id=key, ends=[log.end for log in logs]) for key, logs in by_topic]
+        by_topic = {key: list(logs) for key, logs in groupby(erasure.logs, lambda log: log.topic_id)}
+        topics = [
+            pb.ErasedTopic(
+                topic_id=key, ends=[log.end for log in logs], leader_epochs=[log.leader_epoch for log in logs]
+            )
+            for key, logs in by_topic.items()
+        ]
         begun = pb.BeginErasureRequest(topics=topics, salt=erasure.salt, digests=erasure.digests)
     return pb.ListedErasure(
         number=erasure.number,

@@ -136,7 +136,12 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ErasureService/Prepare": _DELETES_RECORDS,
         "ErasureService/ForgetReasons": _DELETES_RECORDS,
         "ErasureService/Begin": MethodRights((_topic(_ADMINISTER, "topics.topic_id"),)),
-        "ErasureService/List": _served(_DELETES_RECORDS),
+        "ErasureService/List": _served(
+            _DELETES_RECORDS._replace(
+                unless=(Unless(lambda request: not request.topic_id, _ADMINISTRATOR.needs),),
+                note="without a topic: administer the cluster",
+            )
+        ),
         "AdminService/ReassignPartitions": _served(_ADMINISTRATOR),
         "AdminService/ElectLeaders": _served(_ADMINISTRATOR),
         "AdminService/DrainBroker": _served(_ADMINISTRATOR),

@@ -15,10 +15,10 @@ PRODUCING_SECONDS: Final = 0.2
 
 
 async def cancel_keys(
-    log: ScheduledLog, topic_ids: Collection[bytes], keys: Container[bytes], *, is_dry: bool
+    log: ScheduledLog, topic_ids: Collection[bytes], keys: Container[bytes] | None, *, is_dry: bool
 ) -> int:
-    """Cancel the messages with these keys, and return how many. Those that are being produced are in their
-    topics when this returns. Raises as `MachineHost.ask`. The caller sets the deadline.
+    """Cancel the messages with these keys, or with any for None, and return how many. Those that are being
+    produced are in their topics when this returns. Raises as `MachineHost.ask`. The caller sets the deadline.
     """
     machine = log.messages
     end = machine.next_offset
@@ -31,7 +31,7 @@ async def cancel_keys(
             entries = [
                 machine.find_by_number(it.topic_id, it.due_ms, number)
                 for number, it in page.items()
-                if it.topic_id in topic_ids and it.key in keys and (number < end or it.cron)
+                if it.topic_id in topic_ids and (keys is None or it.key in keys) and (number < end or it.cron)
             ]
             pending = list(filter(None, entries))
             count += len(pending)
@@ -42,6 +42,13 @@ async def cancel_keys(
         if may_have_more:
             await asyncio.sleep(PRODUCING_SECONDS)
     return count
+
+
+async def cancel_all(log: ScheduledLog) -> set[bytes]:
+    """Cancel all messages, and return the ids of the topics that the log has had messages of."""
+    topic_ids = {target.topic_id for target in log.messages.targets}
+    await cancel_keys(log, topic_ids, None, is_dry=False)
+    return topic_ids
 
 
 async def _pages(log: ScheduledLog) -> AsyncIterator[dict[int, Message]]:

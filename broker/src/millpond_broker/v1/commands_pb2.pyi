@@ -761,18 +761,20 @@ class ChangePausedKeys(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., group: _Optional[str] = ..., pause: _Optional[_Iterable[bytes]] = ..., resume: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class BeginErasure(_message.Message):
-    __slots__ = ("topics", "salt", "digests", "internal_ids", "principal")
+    __slots__ = ("topics", "salt", "digests", "internal_ids", "principal", "staged_ends")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     DIGESTS_FIELD_NUMBER: _ClassVar[int]
     INTERNAL_IDS_FIELD_NUMBER: _ClassVar[int]
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
+    STAGED_ENDS_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedCompositeFieldContainer[ErasedEnds]
     salt: bytes
     digests: bytes
     internal_ids: _containers.RepeatedScalarFieldContainer[bytes]
     principal: str
-    def __init__(self, topics: _Optional[_Iterable[_Union[ErasedEnds, _Mapping]]] = ..., salt: _Optional[bytes] = ..., digests: _Optional[bytes] = ..., internal_ids: _Optional[_Iterable[bytes]] = ..., principal: _Optional[str] = ...) -> None: ...
+    staged_ends: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topics: _Optional[_Iterable[_Union[ErasedEnds, _Mapping]]] = ..., salt: _Optional[bytes] = ..., digests: _Optional[bytes] = ..., internal_ids: _Optional[_Iterable[bytes]] = ..., principal: _Optional[str] = ..., staged_ends: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ErasedEnds(_message.Message):
     __slots__ = ("topic_id", "ends")

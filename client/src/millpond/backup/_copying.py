@@ -151,6 +151,8 @@ class Earlier(NamedTuple):
     """Likewise: under which leader each copy was last compared with its log."""
     has_gone_back: bool = False
     """Whether the cluster is known to have lost records since those copies."""
+    outdated: Mapping[str, TopicCopy] = {}
+    """By topic id, copies from before an erasure. They are not continued, but compared with their logs."""
 
 
 class Copied(NamedTuple):
@@ -223,6 +225,12 @@ class Copier:
         self._before = earlier.copies
         self._files = earlier.files
         self._spent = earlier.spent
+        self._outdated = {
+            (topic.id, number): copy
+            for topic in earlier.outdated.values()
+            for number, copy in enumerate(topic.partitions)
+            if copy.pieces and copy.term != NO_TERM
+        }
         self._commits = earlier.commits or CommitsSeen()
         self._logs: Logs = {}
         """The offsets of the logs at the current round's moment."""
@@ -433,6 +441,8 @@ class Copier:
             try:
                 with self._scope.outage.tolerated(key), self._scope.unless_deleted(key.topic):
                     await cut.scan(key)
+                    if await self._has_lost_outdated(key):
+                        await self._note_loss(key)
                     await self._copy(key, wanted[key].end, cut)
             except CorruptBatch as error:
                 self._scope.damaged[key] = f"is damaged ({error})"
@@ -467,7 +477,7 @@ class Copier:
         retention_ms = chains.tombstone_ms(topic.config)
         is_short = _is_short(self._copies[key], end)
         is_compared = self._is_compared(key)
-        if self._has_later_epoch(key, term):  # the leader would take itself for outdated, and not answer
+        if self._has_later_epoch(key, self._copies[key], term):
             await self._note_loss(key)
             self._begin_anew(key, self._logs[key].log_start)
         while True:
@@ -510,11 +520,39 @@ class Copier:
                 await self._note_loss(key)
                 self._begin_anew(key, self._logs[key].log_start)
 
-    def _has_later_epoch(self, key: TopicPartition, term: int) -> bool:
-        """Whether a copy has records of a leader epoch that its log has not come to."""
+    async def _has_lost_outdated(self, key: TopicPartition) -> bool:
+        """Whether a log has lost records that its copy from before an erasure has."""
+        topic = calls.topic_of(self._connection, key.topic)
+        copy = self._outdated.pop((topic.topic_id.hex(), key.partition), None)
+        if copy is None:
+            return False
+        if self._has_later_epoch(key, copy, topic.partitions[key.partition].leader_epoch):
+            return True
+        try:
+            async with RecordReader(
+                self._connection,
+                topic,
+                key.partition,
+                start=copy.end,
+                end=copy.end,
+                last_epoch=copy.last_epoch,
+                last_record=copy.last_record,
+                credit_bytes=1,
+            ) as reader:
+                await reader.next()
+        except OffsetOutOfRange as error:
+            return error.log_start <= copy.end
+        except Diverged:
+            return True
+        return False
+
+    def _has_later_epoch(self, key: TopicPartition, copy: PartitionCopy, term: int) -> bool:
+        """Whether a copy has records of a leader epoch that its log has not come to. Asked to continue it,
+        the leader would take itself for outdated, and not respond.
+        """
         log = self._logs[key]
         epoch = log.epoch_for(log.high_watermark)
-        last_epoch = self._copies[key].last_epoch
+        last_epoch = copy.last_epoch
         return epoch is not None and last_epoch is not None and last_epoch > max(term, epoch)
 
     async def _add_missing_stamp(self, key: TopicPartition) -> None:

@@ -21,6 +21,7 @@ from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import HAS_WITHDRAWALS, IS_SECURED, RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._core.backup.succession import candidates, continues, left_behind
+from millpond._transport.admin import erasures
 from millpond._transport.admin import topics as admin
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
@@ -101,7 +102,8 @@ async def restore(
 ) -> Restored:
     """Restore a snapshot, or some of its topics, to a cluster.
 
-    If a restore is interrupted, call it again to resume.
+    If a restore is interrupted, call it again to resume. Afterwards, repeat each `admin.erase` that is later
+    than the snapshot.
 
     An existing topic is replaced if it has never had a record and has no scheduled messages. While a topic is
     being replaced, its producers may get `UnknownTopic`.
@@ -163,6 +165,8 @@ async def restore(
         client, store, chosen, progress or Silent(), is_beside=as_name is not None, overwrites=overwrite
     )
     restored = await run.run(topics, is_dry=dry_run)
+    if await _has_later_erasures(client, store, found[-1], chosen):
+        notes.append(f"keys were erased after snapshot {chosen.id}, which may have them: repeat those erases")
     return replace(restored, notes=(*notes, *restored.notes))
 
 
@@ -209,6 +213,16 @@ async def restore_rights(
         refused = {*absent(rights, present.requests, _now_ms())}
         added = [name for name in added if name not in refused]
     return RestoredRights(id=chosen.id, added=tuple(added), notes=tuple(notes))
+
+
+async def _has_later_erasures(client: Client, store: Store, last_id: str, snapshot: Snapshot) -> bool:
+    """Whether the snapshot's cluster, or else the store's last snapshot, shows a later erasure (rule E6)."""
+    if client.connection.view.cluster_id.hex() == snapshot.cluster:
+        return (await erasures.of_cluster(client.connection)).last > snapshot.last_erasure
+    with suppress(CorruptBatch, UnsupportedFormat):
+        last = await read_snapshot(store, last_id)
+        return last.cluster == snapshot.cluster and last.last_erasure > snapshot.last_erasure
+    return False
 
 
 async def _check_secured(client: Client, snapshot: Snapshot) -> None:

@@ -24,6 +24,8 @@ from millpond._core.backup.snapshot import (
     decode,
     encode,
 )
+from millpond._transport.admin import erasures
+from millpond._transport.admin.metadata import catch_up, wait_for_all_leaders
 from millpond._transport.backup import calls
 from millpond._transport.backup.not_standby import check_not_standby
 from millpond._transport.backup.standby import requires_credentials
@@ -47,6 +49,7 @@ from millpond.client import Client
 from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import (
     CorruptBatch,
+    OperationTimeout,
 )
 from millpond.wire.records.record import TopicPartition
 
@@ -149,6 +152,9 @@ async def back_up(
 
     A partition that is damaged, or has no leader within the client's timeout, does not stop the backup. Check
     the result's `missing` field to see whether the snapshot is complete.
+
+    The first backup after an `admin.erase` copies everything again, so that its snapshot needs no file with
+    the erased records.
 
     If a partition's last copied record no longer matches the cluster's, the partition is copied again and the
     result has a note. The last snapshot from before that data loss is kept until you delete
@@ -277,9 +283,18 @@ class _BackupRun:
         self._saving = asyncio.Lock()
         self._continued: Sequence[Snapshot] = ()
         """The snapshots that this run continues, the newest first."""
+        self._last_erasure = 0
+        """No leader serves what the cluster's erasures up to this number cover."""
 
     async def run(self, client: Client, progress: Progress, *, is_dry: bool) -> Saved:
-        earlier = await self._read_earlier_snapshots()
+        connection = client.connection
+        await catch_up(connection, connection.deadline(None))
+        last_erasure = (await erasures.of_cluster(connection)).last
+        earlier = await self._read_earlier_snapshots(last_erasure)
+        with suppress(OperationTimeout):  # then the next run copies everything again
+            if last_erasure and not earlier.snapshots:
+                await wait_for_all_leaders(connection, last_erasure, connection.deadline(None))
+            self._last_erasure = last_erasure
         copier = Copier(client, self, self._scope, snapshot_id=self._id, earlier=earlier, progress=progress)
         copied = await copier.run(is_dry=is_dry)
         stored = await calls.read_metadata(client.connection, client.connection.deadline(None))
@@ -290,7 +305,7 @@ class _BackupRun:
             HAS_WITHDRAWALS: stored.has_withdrawals,
             IS_SECURED: is_secured,
         }
-        snapshot = replace(copied.snapshot, requests=requests)
+        snapshot = replace(copied.snapshot, requests=requests, last_erasure=self._last_erasure)
         if not is_dry:
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))
             await self._store.remove(UNFINISHED)
@@ -307,8 +322,12 @@ class _BackupRun:
             missing=tuple(gap.text for gap in snapshot.missing),
         )
 
-    async def _read_earlier_snapshots(self) -> Earlier:
-        """Read earlier snapshots and any unfinished run, to find which records are already copied."""
+    async def _read_earlier_snapshots(self, last_erasure: int) -> Earlier:
+        """Read earlier snapshots and any unfinished run, to find which records are already copied.
+
+        Nothing from before the cluster's last erasure is used, for any topic. A file has pieces of many
+        topics, and also pieces that no snapshot names any more (rule E6).
+        """
         found: list[Snapshot] = []
         names = await snapshots(self._store)
         # Snapshots are numbered, because clocks can be set back, and two may be made in one second.
@@ -327,6 +346,8 @@ class _BackupRun:
         self._continued = tuple(found)
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
+        outdated = merged(snapshot for snapshot in found if snapshot.last_erasure != last_erasure)
+        found = [snapshot for snapshot in found if snapshot.last_erasure == last_erasure]
         copies = merged(found)
         sizes = await sizes_in(self._store, FILES)
         pieces = [piece for topic in copies.values() for copy in topic.partitions for piece in copy.pieces]
@@ -336,7 +357,9 @@ class _BackupRun:
             self._scope.notes.append(
                 f"earlier snapshots have lost data ({which}); this one does not rely on them"
             )
-        return Earlier(found, copies, sizes.keys() - lost, {*_spent_chains(copies.values())})
+        return Earlier(
+            found, copies, sizes.keys() - lost, {*_spent_chains(copies.values())}, outdated=outdated
+        )
 
     # --- the destination ------------------------------------------------------------------------------
 
@@ -376,5 +399,6 @@ class _BackupRun:
             name: replace(topic, partitions=tuple(durable(copy, files) for copy in topic.partitions))
             for name, topic in unfinished.topics.items()
         }
+        saved = replace(unfinished, topics=topics, last_erasure=self._last_erasure)
         async with self._saving:  # several partitions are copied at a time
-            await self._store.write(UNFINISHED, encode(replace(unfinished, topics=topics)))
+            await self._store.write(UNFINISHED, encode(saved))

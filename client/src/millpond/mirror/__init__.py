@@ -9,7 +9,7 @@ recovery point (a *moment*) of the source, and reads its records.
 - `_running` has the main loop, and `_roles` decides which role changes are allowed.
 - `_following` copies one moment, `_staging` stores it in the standby, and `_applying` applies it to the
   topics.
-- `_losses` stops a mirror whose source has lost data.
+- `_losses` stops a mirror whose source has lost data, and `_erasing` repeats the source's erasures.
 - `_topics`, `_schemas` and `_rights` keep topics, schemas and permissions in sync with the source.
 - `_promoting` promotes a standby, and `_draining` first closes its source. `_celery` asks Celery workers what
   they are running.

@@ -27,6 +27,7 @@ from millpond.backup._copying import Copied, Copier, Earlier, Progress, Records
 from millpond.backup._scope import Scope
 from millpond.client import Client
 from millpond.mirror._applying import Applier
+from millpond.mirror._erasing import begin_erasures, note_erasures
 from millpond.mirror._losses import LossGuard
 from millpond.mirror._roles import begin_empty, check_source, check_source_role, first_error
 from millpond.mirror._staging import Staging, now_ms
@@ -134,6 +135,11 @@ class Follower:
         self._diverged = set()
         self._applier.topics.forget_changed_leaders()
         await both(check_source_role(self._source.connection), self.staging.read_clock())
+        source = self._source.connection
+        for name in await note_erasures(source, self._standby.connection, head):
+            ids = {topic.name: topic.topic_id.hex() for topic in source.view.topics.values()}
+            if name in ids and copies.is_placed(head, name, ids[name]):
+                self._begin_anew(name, ids, "the standby cannot repeat an erase of the source")
         snapshots = [] if head.complete is None else [head.complete.snapshot]
         earlier_copies = copies.earlier_copies(head) | await self._direct_copies()
         earlier = Earlier(
@@ -144,7 +150,7 @@ class Follower:
             leaderships=self._leaderships,
             has_gone_back=head.loss is not None,
         )
-        scope = Scope(self._source.connection, (), None)
+        scope = Scope(source, (), None)
         copier = Copier(
             self._source,
             self,
@@ -251,6 +257,7 @@ class Follower:
         for name in sorted({key.topic for key in lost} - head.complete.deleted_ms.keys()):
             if copies.is_placed(head, name, snapshot.topics[name].id):
                 self._begin_anew(name, copies.ids_of(snapshot), "the standby has lost records of it")
+        await begin_erasures(self._standby.connection, self.staging)
 
     @asynccontextmanager
     async def _making_room(self) -> AsyncIterator[None]:

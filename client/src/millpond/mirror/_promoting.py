@@ -29,6 +29,7 @@ from millpond.backup._installing import replay_requests, schedule_again
 from millpond.client import Client
 from millpond.mirror._applying import Applier
 from millpond.mirror._draining import LeftJob, drain
+from millpond.mirror._erasing import begin_erasures
 from millpond.mirror._quotas import make_room
 from millpond.mirror._roles import EXPOSED, acting, fence_mirror, first_error, is_exposed
 from millpond.mirror._schemas import follow_schemas
@@ -246,10 +247,15 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
         staging.head.complete = moment
         await staging.save()  # whoever finishes this promotion must not miss those topics
     snapshot = moment.snapshot
+    missing = []
+    try:
+        await begin_erasures(connection, staging)
+    except InvalidRequest as error:  # too many are unfinished, which must not block a promotion
+        missing.append(f"an erase of the source was rejected, so repeat it: {error}")
     applier = Applier(standby, staging)
     _, lost = await applier.apply(moment, is_final=True)
     await applier.topics.keep_only(snapshot.topics)
-    missing = [f"the standby has lost records of {key.topic}-{key.partition}" for key in lost]
+    missing += [f"the standby has lost records of {key.topic}-{key.partition}" for key in lost]
     missing += applier.topics.refusals.values()
     missing += await follow_schemas(standby, staging.head, snapshot.requests)
 
@@ -258,6 +264,8 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     await _install_positions(connection, applier, positions)
     missing += await restore_beginnings(connection, snapshot)
     queues, notes = await _install_queues(connection, moment, missing)
+    if staging.head.has_outdated_moment:
+        notes.append("the source has erased keys after this recovery point: repeat those erases")
     notes += await applier.complete_lineages(moment)
     notes += await make_room(standby, staging, moment.deleted_ms, is_dry=False)
     scheduled, refusals = await _schedule(connection, staging, moment, is_dry=False)

@@ -54,6 +54,7 @@ class _Log:
 
     def __init__(self, connection: Connection, partition: int) -> None:
         self._connection = connection
+        self.partition: Final = partition
         self._key = TopicPartition(STANDBY_TOPIC, partition)
         self.bounds = restoring.Bounds(0, 0)
         self._is_in_doubt = False
@@ -80,7 +81,7 @@ class _Log:
         self._is_in_doubt = False
 
     async def read(self, offset: int | None) -> bytes | None:
-        return await standby.read_staged(self._connection, self._key.partition, offset)
+        return await standby.read_staged(self._connection, self.partition, offset)
 
     async def trim(self, before: int) -> None:
         if before > self.bounds.log_start:
@@ -223,7 +224,7 @@ class Staging:
 
     # --- heads ------------------------------------------------------------------------------------------
 
-    async def save(self) -> None:
+    async def save(self, *, restages_blobs: bool = False) -> None:
         """Write the head as it is now, after all that it names."""
         async with self._writing_head:
             head = self.head
@@ -243,7 +244,7 @@ class Staging:
             )
 
             await self.flush()
-            await self._stage_missing_blobs(own_blobs, pages)
+            await self._stage_missing_blobs(own_blobs, pages, is_forced=restages_blobs)
             blobs = {name: self._blobs[name] for name in (*own_blobs, *pages)}
             values |= {"blobs": blobs, "own_blobs": list(own_blobs), "blob_bytes": self._blob_bytes}
             await self._heads.append([encode_json(values)], Codec.ZSTD, key=bytes(summary))
@@ -251,11 +252,13 @@ class Staging:
             self._blobs = blobs
             self._needed_from = needed_from
 
-    async def _stage_missing_blobs(self, own_blobs: dict[str, bytes], pages: Sequence[str]) -> None:
+    async def _stage_missing_blobs(
+        self, own_blobs: dict[str, bytes], pages: Sequence[str], *, is_forced: bool
+    ) -> None:
         """Stage the blobs that are new. Stage all again if old ones keep many obsolete ones from a trim."""
         names = [*own_blobs, *pages]
         live_bytes = sum(self._blobs[name].size_bytes for name in names if name in self._blobs)
-        if self._blob_bytes > 2 * live_bytes + OBSOLETE_BYTES:
+        if is_forced or self._blob_bytes > 2 * live_bytes + OBSOLETE_BYTES:
             self._blob_bytes = 0
         else:
             names = [name for name in names if name not in self._blobs]
@@ -278,8 +281,23 @@ class Staging:
             return
         self._trim_at = now + TRIM_SECONDS
         async with self._writing_head:
-            records_end = self._records.bounds.log_end
-            states_end = self._states.bounds.log_end
-            await self._records.trim(records_end if self._needed_from is None else self._needed_from)
-            await self._states.trim(min((blob.offset for blob in self._blobs.values()), default=states_end))
-            await self._heads.trim(self._heads.bounds.log_end - 1)
+            for log, end in self._obsolete_ends().items():
+                await log.trim(end)
+
+    async def leave_behind(self) -> list[int]:
+        """Between two runs: write a head that needs no earlier blob. Return the offset before which it needs
+        nothing, for each partition.
+        """
+        await self.save(restages_blobs=True)
+        async with self._writing_head:
+            ends = {log.partition: end for log, end in self._obsolete_ends().items()}
+        return [ends[partition] for partition in sorted(ends)]
+
+    def _obsolete_ends(self) -> dict[_Log, int]:
+        records_end = self._records.bounds.log_end
+        states_end = self._states.bounds.log_end
+        return {
+            self._records: records_end if self._needed_from is None else self._needed_from,
+            self._states: min((blob.offset for blob in self._blobs.values()), default=states_end),
+            self._heads: self._heads.bounds.log_end - 1,
+        }

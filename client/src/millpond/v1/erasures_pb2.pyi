@@ -57,22 +57,26 @@ class ForgetReasonsResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class BeginErasureRequest(_message.Message):
-    __slots__ = ("topics", "salt", "digests")
+    __slots__ = ("topics", "salt", "digests", "staged_ends")
     TOPICS_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    STAGED_ENDS_FIELD_NUMBER: _ClassVar[int]
     topics: _containers.RepeatedCompositeFieldContainer[ErasedTopic]
     salt: bytes
     digests: bytes
-    def __init__(self, topics: _Optional[_Iterable[_Union[ErasedTopic, _Mapping]]] = ..., salt: _Optional[bytes] = ..., digests: _Optional[bytes] = ...) -> None: ...
+    staged_ends: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topics: _Optional[_Iterable[_Union[ErasedTopic, _Mapping]]] = ..., salt: _Optional[bytes] = ..., digests: _Optional[bytes] = ..., staged_ends: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ErasedTopic(_message.Message):
-    __slots__ = ("topic_id", "ends")
+    __slots__ = ("topic_id", "ends", "leader_epochs")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
+    LEADER_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     ends: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, topic_id: _Optional[bytes] = ..., ends: _Optional[_Iterable[int]] = ...) -> None: ...
+    leader_epochs: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, topic_id: _Optional[bytes] = ..., ends: _Optional[_Iterable[int]] = ..., leader_epochs: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BeginErasureResponse(_message.Message):
     __slots__ = ("number",)
@@ -91,12 +95,14 @@ class ListErasuresRequest(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., first: _Optional[int] = ..., with_keys: bool = ...) -> None: ...
 
 class ListErasuresResponse(_message.Message):
-    __slots__ = ("erasures", "remaining")
+    __slots__ = ("erasures", "remaining", "last")
     ERASURES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
     erasures: _containers.RepeatedCompositeFieldContainer[ListedErasure]
     remaining: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, erasures: _Optional[_Iterable[_Union[ListedErasure, _Mapping]]] = ..., remaining: _Optional[_Iterable[str]] = ...) -> None: ...
+    last: int
+    def __init__(self, erasures: _Optional[_Iterable[_Union[ListedErasure, _Mapping]]] = ..., remaining: _Optional[_Iterable[str]] = ..., last: _Optional[int] = ...) -> None: ...
 
 class ListedErasure(_message.Message):
     __slots__ = ("number", "previous", "begun", "waiting", "records", "rewritten_bytes", "set_aside")

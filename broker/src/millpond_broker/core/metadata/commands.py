@@ -673,6 +673,8 @@ class BeginErasure:
     internal_ids: tuple[bytes, ...] = ()
     """The internal topics whose obsolete records are erased too (rule E5)."""
     principal: str = ""
+    staged_ends: tuple[int, ...] = ()
+    """By partition of `__standby`, the offset before which all records are erased (rule E6)."""
 
 
 @dataclass(frozen=True, slots=True)

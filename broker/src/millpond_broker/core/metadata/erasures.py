@@ -49,9 +49,20 @@ def begin_erasure(image: MetadataImage, index: int, command: BeginErasure) -> tu
         untrimmed=tuple((it.topic_id, number) for it in internal for number in range(len(it.partitions))),
         # Any broker may have an old log, even one that is no replica now.
         waiting=tuple(sorted(key for key, broker in image.brokers.items() if broker.directory_id)),
+        trims=_staged_trims(image, command.staged_ends),
     )
-    image = replace(image, erasures=_within_bound([*image.erasures, erasure]))
+    image = replace(image, erasures=_within_bound([*image.erasures, erasure]), last_erasure=index)
     return with_topics(image, [_in_next_epoch(topic, index) for topic in topics]), Applied(index)
+
+
+def _staged_trims(image: MetadataImage, ends: tuple[int, ...]) -> tuple[ErasedLog, ...]:
+    staging = image.topics.get(image.role.staging_id)
+    if staging is None:
+        return ()
+    return tuple(
+        ErasedLog(staging.topic_id, number, end, partition.leader_epoch)
+        for number, (partition, end) in enumerate(zip(staging.partitions, ends, strict=False))
+    )
 
 
 def _in_next_epoch(topic: TopicImage, number: int) -> TopicImage:

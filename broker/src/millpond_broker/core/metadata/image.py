@@ -430,6 +430,8 @@ class MetadataImage:
     role: ClusterRole = PRIMARY
     erasures: tuple[Erasure, ...] = ()
     """The unfinished erasures and the latest finished ones, oldest first."""
+    last_erasure: int = 0
+    """The number of the latest erasure of any topic, even of a deleted one (rule E6)."""
     summary: TopicSummary | None = field(default=None, compare=False, repr=False)
     """Derived from `topics`, so it is in no snapshot and no digest."""
     history: History | None = field(default=None, compare=False, repr=False)

@@ -71,6 +71,8 @@ def to_snapshot(image: MetadataImage) -> dict[str, Any]:
         optional["balancing"] = asdict(image.balancing)
     if image.role != PRIMARY:
         optional["role"] = _role_values(image.role)
+    if image.last_erasure:
+        optional["last_erasure"] = image.last_erasure
     if image.erasures:
         optional["erasures"] = json.loads(msgspec.json.encode(image.erasures))
     return optional | {
@@ -121,6 +123,7 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
         balancing=Balancing(**values.get("balancing", {})),
         role=_to_role(values["role"]) if "role" in values else PRIMARY,
         erasures=msgspec.convert(values.get("erasures", ()), tuple[Erasure, ...]),
+        last_erasure=values.get("last_erasure", 0),
     )
 
 

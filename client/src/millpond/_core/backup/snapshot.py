@@ -205,6 +205,8 @@ class Snapshot:
     missing: tuple[Gap, ...] = ()
     """What could not be read. A snapshot that has any is incomplete."""
     stamps: Stamps = field(default_factory=Stamps)
+    last_erasure: int = 0
+    """Its files have nothing that the cluster's erasures up to this number cover (rule E6)."""
 
     @property
     def files(self) -> set[str]:
@@ -234,6 +236,8 @@ def encode(snapshot: Snapshot) -> bytes:
         topic["chains"] = [partition.pop("chain") for partition in topic["partitions"]]
         topic["last_records"] = [partition.pop("last_record") for partition in topic["partitions"]]
     values["requests"] = {**values["requests"], "stamps": values.pop("stamps")}
+    if last_erasure := values.pop("last_erasure"):
+        values["requests"]["last_erasure"] = last_erasure
     # So is this. Without it, those versions restore the queues as they always have.
     values["queues"] = [queue[:-1] for queue in snapshot.queues]
     dead_offsets = {
@@ -271,6 +275,7 @@ def decode(data: bytes) -> Snapshot:
         raise UnsupportedFormat(what=f"the backup has {min(unknown)}, which this version does not know")
     stamps = _parse_stamps(*values.get("requests", {}).pop("stamps", ((), None)))
     dead_offsets = values.get("requests", {}).pop("dead_offsets", {})
+    last_erasure = values.get("requests", {}).pop("last_erasure", 0)
     queues = tuple(
         QueueProgress(*queue)._replace(dead_offsets=tuple(dead_offsets.get(str(at), ())))
         for at, queue in enumerate(values["queues"])
@@ -286,6 +291,7 @@ def decode(data: bytes) -> Snapshot:
             "queues": queues,
             "scheduled": tuple(Piece(*piece) for piece in values["scheduled"]),
             "stamps": stamps,
+            "last_erasure": last_erasure,
             "choice": tuple(values.get("choice", ())),
             "left_out": tuple(map(tuple, values.get("left_out", ()))),
             "missing": tuple(Gap(*gap) for gap in values.get("missing", ())),

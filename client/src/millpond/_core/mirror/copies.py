@@ -139,7 +139,7 @@ def earlier_copies(head: Head) -> dict[str, TopicCopy]:
     if head.complete is not None:
         for name, topic in head.complete.snapshot.topics.items():
             if head.complete.copy_ids[name] == copy_id(head, topic.id):
-                found[topic.id] = topic
+                found[topic.id] = _only_applied(topic) if head.has_outdated_moment else topic
     if head.unfinished is not None:
         for topic in head.unfinished.topics.values():
             # A run that ends early may not have come to every partition.
@@ -197,7 +197,8 @@ def moment_of(head: Head, snapshot: Snapshot, at_ms: int, stable_ends: Mapping[s
     """Make a snapshot the moment after the head's last complete one, with the deleted topics that stay."""
     requests = {kind: its for kind, its in snapshot.requests.items() if kind not in RIGHTS}
     copy_ids = {name: copy_id(head, topic.id) for name, topic in snapshot.topics.items()}
-    moment = Moment(replace(snapshot, requests=requests), at_ms, stable_ends, copy_ids, {})
+    snapshot = replace(snapshot, requests=requests, last_erasure=head.last_erasure)
+    moment = Moment(snapshot, at_ms, stable_ends, copy_ids, {})
     if head.complete is None:
         return moment
     return _with_deleted(moment, head.complete)
@@ -223,6 +224,8 @@ def _with_deleted(moment: Moment, earlier: Moment) -> Moment:
         return moment
 
     new = moment.snapshot
+    # Staged records would keep all later ones in `__standby`, and later moments do not say which of their
+    # transactions to leave out.
     kept = {name: _only_applied(old.topics[name]) for name in deleted_ms}
     ends = {
         TopicPartition(name, number): copy.end
@@ -245,9 +248,7 @@ def _with_deleted(moment: Moment, earlier: Moment) -> Moment:
 
 
 def _only_applied(topic: TopicCopy) -> TopicCopy:
-    """Return a deleted topic without its staged records. They would keep all later ones in `__standby`, and
-    later moments do not say which of their transactions to leave out.
-    """
+    """Return a topic without its staged records."""
     partitions = []
     for copy in topic.partitions:
         pieces = tuple(piece for piece in copy.pieces if piece.file == APPLIED)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, NamedTuple
 
@@ -58,6 +58,15 @@ class Loss(NamedTuple):
     evidence: str
 
 
+class Erasure(NamedTuple):
+    """An erasure of the source that the standby has yet to begin (rule E6). Bytes are in hexadecimal."""
+
+    salt: str
+    digests: str
+    ends: Sequence[tuple[str, Sequence[int]]]
+    """The ids of the source's topics, each with the offsets before which the keys' records are erased."""
+
+
 class SourceMetadata(NamedTuple):
     """What shows whether a source's metadata continue earlier ones."""
 
@@ -100,6 +109,15 @@ class Head:
     """Whether the source requires credentials, and the standby does not."""
     source_quotas: dict[str, dict[str, int]] | None = None
     """The limits of each tenant before a promotion raised any. None until a promotion needs them."""
+    last_erasure: int = 0
+    """The number of the source's latest erasure that the mirror has seen."""
+    erasures: list[Erasure] = field(default_factory=list)
+    """They are due once the complete moment has `last_erasure`."""
+
+    @property
+    def has_outdated_moment(self) -> bool:
+        """Whether the complete moment is from before an erasure, so that what it stages may be erased."""
+        return self.complete is not None and self.complete.snapshot.last_erasure != self.last_erasure
 
     def add_note(self, now_ms: int, text: str) -> bool:
         """Keep something for operators, unless it is kept already. Returns whether it is new."""
@@ -134,6 +152,7 @@ def values_of(head: Head, put: Callable[[bytes], str]) -> dict[str, Any]:
         values["complete"] = head.complete._asdict() | {"snapshot": _stored(head.complete.snapshot, put)}
     if head.unfinished is not None:
         values["unfinished"] = _stored(head.unfinished, put)
+    values["erasures"] = head.erasures and put(encode_json(head.erasures))
     return values | {"format": FORMAT}
 
 
@@ -154,6 +173,8 @@ def head_of(values: Mapping[str, Any], blobs: Mapping[str, bytes]) -> Head:
         for copy_id, marks in head.marks.items()
     }
     head.notes = [(at_ms, text) for at_ms, text in head.notes]
+    if head.erasures:
+        head.erasures = [Erasure(*each) for each in json.loads(blobs[values["erasures"]])]
     return head
 
 

@@ -11,11 +11,13 @@ from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin.metadata import catch_up, wait_for_all_leaders
+from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
 from millpond.v1 import erasures_pb2 as pb
 from millpond.wire.erasures import digests_of
 from millpond.wire.errors import MillpondError
+from millpond.wire.feature_levels import ERASURES_LEVEL
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
@@ -172,6 +174,54 @@ async def is_incomplete(connection: Connection, topic: str, deadline: Deadline) 
     request = pb.ListErasuresRequest(topic_id=(await connection.topic(topic, deadline)).topic_id)
     response = await connection.call_any(ERASURES, "List", request, deadline)
     return any(it.waiting or it.set_aside for it in response.erasures[-1:])
+
+
+async def of_cluster(
+    connection: Connection, first: int = 0, *, with_keys: bool = False
+) -> pb.ListErasuresResponse:
+    """List the erasures of all topics from a number on, for copies of the cluster (rule E6)."""
+    view = connection.view
+    if view.feature_level < ERASURES_LEVEL:
+        return pb.ListErasuresResponse()
+    known = max((topic.last_erasure for topic in view.topics.values()), default=0)
+    request = pb.ListErasuresRequest(first=first, with_keys=with_keys)
+    response: pb.ListErasuresResponse = await connection.call_any(
+        ERASURES, "List", request, connection.deadline(None), accept=lambda it: it.last >= known
+    )
+    return response
+
+
+async def exact_ends(connection: Connection, erasure: pb.ListedErasure) -> dict[bytes, list[int]]:
+    """Return an erasure's ends by topic id, lowered to where its leader epochs end. A copy needs that, since
+    it has epochs of its own. All leaders must know the erasure. Raises as `list_offsets`.
+    """
+    views = {topic.topic_id: topic for topic in connection.view.topics.values()}
+    questions = [
+        OffsetQuestion(views[topic.topic_id], number, next_offset=end, leader_epoch=epoch, uncommitted=True)
+        for topic in erasure.begun.topics
+        if topic.topic_id in views
+        for number, (end, epoch) in enumerate(zip(topic.ends, topic.leader_epochs, strict=True))
+    ]
+    ends = {topic.topic_id: list(topic.ends) for topic in erasure.begun.topics}
+    ids = {topic.name: key for key, topic in views.items()}
+    for key, log in (await list_offsets(connection, questions, connection.deadline(None))).items():
+        if log.diverged_at is not None:
+            ends[ids[key.topic]][key.partition] = log.diverged_at
+    return ends
+
+
+async def begin_in_standby(
+    connection: Connection,
+    salt: bytes,
+    digests: bytes,
+    ends: Mapping[bytes, Sequence[int]],
+    staged_ends: Sequence[int],
+) -> None:
+    """Begin an erasure for a mirror. `ends` are by the id of a standby's topic."""
+    topics = [pb.ErasedTopic(topic_id=key, ends=its) for key, its in ends.items()]
+    request = pb.BeginErasureRequest(topics=topics, salt=salt, digests=digests, staged_ends=staged_ends)
+    response = await connection.call_any(ERASURES, "Begin", request, connection.deadline(None))
+    await connection.newer_than(response.number - 1, connection.deadline(None))
 
 
 async def remaining_at(connection: Connection, broker: int, erasures: Iterable[Started]) -> list[str]:

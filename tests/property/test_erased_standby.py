@@ -1,0 +1,202 @@
+"""A standby follows erasures while its brokers fail and its mirror dies (rule E6)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+import millpond
+from millpond import mirror
+from millpond.errors import ErasureIncomplete, MillpondError
+from millpond.wire.feature_levels import ERASURES_LEVEL, FEATURE_LEVEL
+from millpond_broker.queues import coordinator
+from tests.sim.cluster.calls import client_address_of
+from tests.sim.cluster.nemesis import PROCESSES, Mix, Nemesis
+from tests.sim.cluster.script import play, state_of, within
+from tests.sim.cluster.sdk import SdkProcess
+from tests.sim.cluster.world import Neighbour
+from tests.sim.erasures import secrets_on
+from tests.support.customers import DAY, KEPT, SECRET, fill, records, work_off
+
+KEYS = (b"ann", b"bob", b"cy")
+
+
+class Site:
+    """A standby, and its mirror."""
+
+    def __init__(self, world, brokers):
+        self._world = world
+        self._mirrors = []
+        self.cluster = Neighbour(world, brokers)
+        for host in self.cluster.hosts.values():
+            host.start()
+
+    async def connect(self, level=FEATURE_LEVEL):
+        """With some seeds, the first broker holds the cluster at the previous level until it is restarted."""
+        await within(60, self.cluster.is_ready)
+        first = self.cluster.hosts[1]
+        if first.holds_level() and level == FEATURE_LEVEL:
+            first.kill()
+            await asyncio.sleep(1)
+            first.start()
+        await within(60, lambda: self.cluster.is_whole() and self.cluster.image.feature_level == level)
+        addresses = [client_address_of(it, self.cluster.domain) for it in self.cluster.hosts]
+        return await millpond.connect(",".join(addresses))
+
+    def stop_mirror(self):
+        self._mirrors[-1].crash()
+
+    def start_mirror(self):
+        process = SdkProcess(self._world, 101 + len(self._mirrors), f"mirror{len(self._mirrors)}")
+        self._mirrors.append(process)
+
+        async def run(source):
+            while True:
+                with suppress(MillpondError):
+                    async with await process.connect_to(self.cluster) as standby:
+                        await mirror.run(source, standby, every=0.3)
+                await asyncio.sleep(0.5)
+
+        process.run(run)
+
+    async def settled(self, standby):
+        """Wait for some more moments, and for the standby's erasures."""
+        async with asyncio.timeout(300):
+            moments = set()
+            while len(moments) < 5:
+                moments.add((await mirror.status(standby)).moment)
+                await asyncio.sleep(0.2)
+        await within(300, lambda: not any(it.waiting for it in self.cluster.image.erasures))
+
+    def secrets(self):
+        return {secret for host in self.cluster.hosts.values() for _, secret in secrets_on(host.disk)}
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_no_disk_of_a_standby_keeps_an_erased_record_and_a_promotion_has_all_others(seed):
+    async def scenario(world, client):
+        random = Random(seed)
+        site = Site(world, brokers=random.choice((1, 3)))
+        keys = {}
+        erased = set()
+
+        def new_record():
+            secret = b"secret-%05d" % len(keys)
+            keys[secret] = random.choice(KEYS)
+            return {"value": secret, "key": keys[secret]}
+
+        async def erase():
+            key = random.choice(KEYS)
+            erased.update(secret for secret, its in keys.items() if its == key)
+            await client.admin.erase("events", keys=[key])
+
+        await client.admin.create_topic("events", partitions=1)
+        async with (
+            await site.connect() as standby,
+            client.producer(compression="none") as producer,
+            client.producer(transactional_id="books", compression="none") as books,
+        ):
+            site.start_mirror()
+            await site.settled(standby)
+            copy_id = standby.connection.view.topics["events"].topic_id
+            nemesis = Nemesis(site.cluster, Mix(PROCESSES, 3.0))
+            nemesis.begin()
+            for _ in range(12):
+                await producer.schedule("events", **new_record(), delay=DAY)
+                async with books.transaction():  # what lies behind its record stays staged
+                    await books.send("events", **new_record())
+                    await asyncio.gather(*(producer.send("events", **new_record()) for _ in range(4)))
+                    await asyncio.sleep(random.choice((0, 0.5)))
+                await asyncio.sleep(random.choice((0, 0.1, 2)))
+                if random.random() < 0.5:
+                    await erase()
+                await asyncio.sleep(random.uniform(0, 0.5))
+                if random.random() < 0.5:
+                    site.stop_mirror()
+                    site.start_mirror()
+            nemesis.heal()
+            await within(120, site.cluster.is_whole)
+            await site.settled(standby)
+            assert erased
+            assert site.secrets() == keys.keys() - erased
+            status = await mirror.status(standby)
+            assert (status.loss, standby.connection.view.topics["events"].topic_id) == ("", copy_id)
+
+            site.stop_mirror()
+            await mirror.promote(standby)
+            assert await records(standby, "events") == await records(client, "events")
+            waiting = [await it.admin.list_scheduled("events", values=True) for it in (standby, client)]
+            assert {it.value for it in waiting[0]} == {it.value for it in waiting[1]}
+
+    play(scenario, seed=seed)
+
+
+def test_a_partition_that_had_no_leader_at_the_erase_keeps_the_later_records_of_the_key():
+    async def scenario(world, client):
+        site = Site(world, brokers=1)
+        await client.admin.create_topic("events", partitions=1, replicas=1)
+        async with await site.connect() as standby, client.producer(compression="none") as producer:
+            await producer.send("events", b"secret-00000", key=b"ann")
+            site.start_mirror()
+            await site.settled(standby)
+            site.stop_mirror()
+            host = world.hosts[state_of(world, "events").leader]
+            host.kill()
+            await within(30, lambda: client.connection.view.leader("events", 0) is None)
+            with pytest.raises(ErasureIncomplete):
+                await client.admin.erase("events", keys=[b"ann"])
+            host.start()
+            await producer.send("events", b"secret-00001", key=b"ann")
+            site.start_mirror()
+            await site.settled(standby)
+            assert await records(standby, "events") == [(1, b"ann", b"secret-00001")]
+            assert site.secrets() == {b"secret-00001"}
+
+    play(scenario)
+
+
+def test_a_standby_that_is_too_old_to_erase_gets_a_new_copy():
+    async def scenario(world, client):
+        site = Site(world, brokers=1)
+        await fill(client)
+        async with await site.connect(level=ERASURES_LEVEL - 1) as standby:
+            site.start_mirror()
+            await site.settled(standby)
+            await client.admin.erase("events", keys=[b"ann"])
+            await site.settled(standby)
+            assert await records(standby, "events") == await records(client, "events")
+
+    play(scenario, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize("is_erased_first", [False, True], ids=["as a standby", "before its return"])
+def test_a_former_primary_loses_its_old_scheduled_messages_and_failure_reasons(is_erased_first, monkeypatch):
+    monkeypatch.setattr(coordinator, "FORGET_SECONDS", 10.0)
+
+    async def scenario(world, client):
+        async def erase():
+            for topic in ("events", "hooks"):
+                await client.admin.erase(topic, keys=[b"ann"])
+
+        site = Site(world, brokers=1)
+        await fill(client)
+        async with await site.connect() as standby:
+            await fill(standby)
+            await mirror.reset(standby)
+            assert site.secrets() == {SECRET}
+            if is_erased_first:
+                await erase()
+            site.start_mirror()
+            await site.settled(standby)
+            if not is_erased_first:
+                await erase()
+                await site.settled(standby)
+            assert site.secrets() == set()
+            site.stop_mirror()
+            assert (await mirror.promote(standby)).scheduled == 1
+            assert await work_off(standby) == KEPT
+
+    play(scenario, brokers=1, voters=1)
