@@ -9,10 +9,9 @@ from typing import Any, Final
 import grpc
 
 from millpond.v1 import erasures_pb2 as pb
-from millpond.wire.erasures import KEYS_MAX
+from millpond.wire.erasures import KEYS_MAX, NO_END
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond.wire.feature_levels import ERASURES_LEVEL, ONCE_UPGRADED
-from millpond.wire.ranges import OFFSET_MAX
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import QUEUES, SCHEDULED
 from millpond_broker.core.metadata.commands import BeginErasure, ErasedEnds
@@ -85,8 +84,8 @@ class ErasureService:
         for named in request.topics:
             topic = erasable_topic(image, named.topic_id)
             needs_leaders = topic.config.cleanup_policy != "delete" or groups_of(image, topic)
-            if needs_leaders and OFFSET_MAX in named.ends and not image.role.is_standby:
-                name = f"{topic.name}-{list(named.ends).index(OFFSET_MAX)}"
+            if needs_leaders and NO_END in named.ends and not image.role.is_standby:
+                name = f"{topic.name}-{list(named.ends).index(NO_END)}"
                 raise InvalidRequest(reason=f"{name} has no leader; start its brokers, and erase again")
         call_gate = gate()
         command = BeginErasure(

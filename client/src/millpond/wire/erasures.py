@@ -20,6 +20,8 @@ KEY_BYTES_MAX: Final = 400 << 10
 """The most keys of one erasure, and their size together. A call with more begins several erasures."""
 ERASURE_SECONDS_MAX: Final = 3600.0
 """The default timeout of an erase, which reads whole partitions."""
+NO_END: Final = (1 << 63) - 1
+"""The end of an erasure in a partition without a leader. Only the leader epoch bounds it there."""
 TRIMMED: Final = 0
 """Stands in for the number of an erasure if a record is removed because it was trimmed."""
 

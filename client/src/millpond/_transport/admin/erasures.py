@@ -15,10 +15,9 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
 from millpond.v1 import erasures_pb2 as pb
-from millpond.wire.erasures import digests_of
+from millpond.wire.erasures import NO_END, digests_of
 from millpond.wire.errors import MillpondError
 from millpond.wire.feature_levels import ERASURES_LEVEL
-from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -90,7 +89,7 @@ async def _prepare(
     ends: dict[str, list[int]] = {}
     forgetting = {}
     for key, answer in answers.items():
-        ends.setdefault(key.topic, []).append(OFFSET_MAX if answer is None else answer.end)
+        ends.setdefault(key.topic, []).append(NO_END if answer is None else answer.end)
         if answer is not None:
             topic_id = (await connection.topic(key.topic, deadline)).topic_id
             forgetting[key] = pb.ForgetReasonsRequest(
@@ -98,7 +97,7 @@ async def _prepare(
             )
     forgotten = await _ask_leaders(connection, "ForgetReasons", forgetting, deadline, skips_offline=True)
     for key in forgetting.keys() - forgotten.keys():
-        ends[key.topic][key.partition] = OFFSET_MAX
+        ends[key.topic][key.partition] = NO_END
     return ends
 
 
