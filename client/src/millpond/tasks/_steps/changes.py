@@ -126,7 +126,7 @@ class Snapshot:
     def _change(self, node: Node, now: Any, doubt: str) -> Change | None:
         place = partial(Change, node.path, type(node.line[0].value).__name__)
         if node.form == "frame":
-            return place(lost="a data frame has no JSON form")
+            return place(lost="a data frame has changed in place")
         if node.form == "array":
             return place([_value_part(node.value, doubt)], [_value_part("")], [mark_of(node.value)])
         before = node.parts

@@ -21,6 +21,7 @@ from millpond._serde.models import is_model, is_pydantic
 from millpond._serde.strings import is_string_like, is_url
 from millpond._serde.typed_json import encode_for_job
 from millpond.tasks._values.annotations import converter_of
+from millpond.tasks._values.frames import frame_parts, is_frame
 from millpond.tasks._values.handles import BATCH, JOB, stored_handle
 from millpond.wire.time_subclasses import plain_time
 
@@ -127,7 +128,7 @@ def _encode_other(value: object) -> object:
         return Raw(converter_of(type(value)).encode(value))
     if type(value).__module__.startswith("millpond.") and (name := name_of_class(type(value))) in HANDLES:
         return stored_handle(value, name)
-    return encode_for_job(value)
+    return frame_parts(value) if is_frame(type(value)) else encode_for_job(value)
 
 
 encode_any: Final = json.Encoder(enc_hook=_encode_other).encode

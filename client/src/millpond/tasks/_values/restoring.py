@@ -37,6 +37,7 @@ from millpond.tasks._values.classes import (
     set_field,
     type_named,
 )
+from millpond.tasks._values.frames import FRAME, frame_from
 from millpond.tasks._values.handles import restored_handle
 from millpond.tasks._values.shape import NUMPY, Shape
 
@@ -204,6 +205,8 @@ class _Reader:
             return float(shape.detail)
         if shape.type in HANDLES:
             return restored_handle(place.read, shape.type)
+        if shape.type == FRAME:
+            return frame_from(self._with_details(place, shape))
         if shape.type in _COLLECTIONS:  # a set can only take items that are hashable
             return BY_NAME[shape.type](self._with_details(place._replace(read=list(place.read)), shape))
         return self._with_details(place._replace(read=converted(place.read, type_named(shape.type))), shape)

@@ -48,6 +48,7 @@ from millpond.tasks._values.classes import (
     set_field,
     type_name,
 )
+from millpond.tasks._values.frames import FRAME, check_parts, frame_parts, is_frame
 from millpond.tasks._values.restoring import arrives_as, converted, own_value, received_value, restored_value
 from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, type_names
 from millpond.wire.errors import InvalidRecord
@@ -267,6 +268,8 @@ class _Comparison:
         sent = self._plain(sent) if type(read) in SCALARS else plain_time(sent)
         if is_numpy(type(sent)):
             return self._of_numpy(sent, read)
+        if self._keeps_types and type(read) is dict and is_frame(type(sent)):
+            return self._of_frame(sent, read)
         is_nan_or_infinite = isinstance(sent, float) and not math.isfinite(sent)
         if self._is_open and is_nan_or_infinite and read is None:  # JSON has null for those
             return Shape(self._named("float"), str(sent))
@@ -311,6 +314,13 @@ class _Comparison:
         layout = layout_of(sent)
         is_kept = encode(to_plain(with_layout(read, layout))) == encode(to_plain(sent))
         return Shape(self._named(NUMPY) if type(read) is list else NUMPY, layout) if is_kept else None
+
+    def _of_frame(self, sent: Any, read: dict[str, Any]) -> Shape:
+        parts = frame_parts(sent)
+        if parts.keys() != read.keys():  # a serializer of the program has written it
+            raise Unstorable(arrives_as(type(sent).__name__, read))
+        check_parts(sent, parts)
+        return self._of_items(parts, read, self._named(FRAME))
 
     def _of_items(self, sent: Any, read: Any, name: str) -> Shape:
         """Return the shape of a container. `name` is its `Shape.type`."""

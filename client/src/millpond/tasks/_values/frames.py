@@ -1,0 +1,93 @@
+"""Takes a pandas data frame or series apart, so that a step can return one, and builds it again.
+
+pandas is imported only to restore one.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import Any, Final
+
+FRAME: Final = "pandas"
+"""The `Shape.type` of a data frame or a series."""
+
+
+def is_frame(kind: type) -> bool:
+    """Whether this is the class of a data frame or a series. A subclass may hold more than its cells."""
+    pandas = sys.modules.get("pandas")
+    return kind is getattr(pandas, "DataFrame", None) or kind is getattr(pandas, "Series", None)
+
+
+def frame_parts(frame: Any) -> dict[str, Any]:
+    """Return the dicts, lists and cells from which `frame_from` builds a frame."""
+    if frame.ndim == 1:
+        data = {"name": frame.name, "data": _column_parts(frame)}
+    else:
+        data = {"columns": _axis_parts(frame.columns), "data": [_column_parts(it) for _, it in frame.items()]}
+    return {"index": _axis_parts(frame.index), "attrs": frame.attrs, **data}
+
+
+def frame_from(parts: dict[str, Any]) -> Any:
+    pandas = import_module("pandas")
+    index = _axis_from(parts["index"])
+    if "name" in parts:
+        frame = _column_from(parts["data"]).rename(parts["name"])
+    else:
+        frame = pandas.DataFrame(dict(enumerate(map(_column_from, parts["data"]))), range(len(index)))
+        frame.columns = _axis_from(parts["columns"])
+    frame.index, frame.attrs = index, parts["attrs"]
+    return frame
+
+
+def check_parts(frame: Any, parts: dict[str, Any]) -> None:
+    """Raise ValueError unless the parts make the same frame."""
+    testing = import_module("pandas.testing")
+    assert_equal = testing.assert_series_equal if frame.ndim == 1 else testing.assert_frame_equal
+    try:
+        assert_equal(frame_from(parts), frame, check_exact=True)
+    except Exception as error:  # a dtype of another library may raise anything
+        raise ValueError(f"storing the {type(frame).__name__} would change it: {error!s:.200}") from None
+
+
+def _axis_parts(axis: Any) -> dict[str, Any]:
+    names = list(axis.names)
+    if isinstance(axis, sys.modules["pandas"].RangeIndex):
+        return {"names": names, "range": [axis.start, axis.stop, axis.step]}
+    levels = [_column_parts(axis.get_level_values(level)) for level in range(axis.nlevels)]
+    return {"names": names, "levels": levels, "freq": getattr(axis, "freqstr", None)}
+
+
+def _axis_from(parts: dict[str, Any]) -> Any:
+    pandas = import_module("pandas")
+    if "range" in parts:
+        return pandas.RangeIndex(*parts["range"]).set_names(parts["names"])
+    levels = [pandas.Index(it, dtype=it.dtype) for it in map(_column_from, parts["levels"])]
+    axis = levels[0] if len(levels) == 1 else pandas.MultiIndex.from_arrays(levels)
+    if parts["freq"]:
+        axis = type(axis)(axis, freq=parts["freq"])
+    return axis.set_names(parts["names"])
+
+
+def _column_parts(column: Any) -> dict[str, Any]:
+    dtype, array = column.dtype, column.array
+    if dtype.name == "category":
+        categories = _column_parts(dtype.categories)
+        return {"categories": categories, "ordered": dtype.ordered, "cells": array.codes.tolist()}
+    if hasattr(array, "asi8"):  # times, as numbers of their unit
+        return {"dtype": str(dtype), "ticks": array.asi8.tolist()}
+    cells = column.tolist()
+    if dtype.name != "object":  # only there do None and NaN differ
+        cells = [None if is_missing else it for it, is_missing in zip(cells, array.isna(), strict=True)]
+    return {"dtype": str(dtype), "cells": cells}
+
+
+def _column_from(parts: dict[str, Any]) -> Any:
+    pandas = import_module("pandas")
+    if "categories" in parts:
+        categories = _column_from(parts["categories"])
+        dtype = pandas.CategoricalDtype(pandas.Index(categories, dtype=categories.dtype), parts["ordered"])
+        return pandas.Series(pandas.Categorical.from_codes(parts["cells"], dtype=dtype))
+    if "ticks" in parts:
+        return pandas.Series(parts["ticks"], dtype="int64").astype(parts["dtype"])
+    return pandas.Series(parts["cells"], dtype=parts["dtype"])

@@ -1,0 +1,102 @@
+"""A step returns pandas data frames and series."""
+
+from datetime import date
+from decimal import Decimal
+
+import pytest
+
+from millpond.tasks import App, InvalidArguments, JobFailed, current
+
+pd = pytest.importorskip("pandas")
+
+
+def sales():
+    return pd.DataFrame(
+        {
+            "shop": ["a", None, "a"],
+            "price": [0.1 + 0.2, float("nan"), float("inf")],
+            "count": pd.array([2**62 + 1, None, 3], "Int64"),
+            "small": pd.Series([1, 2, 3], dtype="uint8"),
+            "paid": [True, False, True],
+            "size": pd.Categorical(["s", "l", None], ["s", "l"], ordered=True),
+            "at": pd.to_datetime(["2026-01-02 03:04:05.123456789", None, None], utc=True).tz_convert("Asia/Tokyo"),
+            "took": pd.to_timedelta([1, None, 3], "s"),
+            "tags": [["x"], ("y",), None],
+            "mixed": [Decimal("1.10"), float("nan"), date(2026, 1, 2)],
+        }
+    )
+
+
+FRAMES = {
+    "dtypes": sales,
+    "filtered": lambda: sales().iloc[[2, 0, 1]],
+    "no rows": lambda: sales().iloc[:0],
+    "no columns": lambda: sales()[[]],
+    "grouped": lambda: sales().groupby(["shop", "paid"]).agg({"small": ["min", "max"]}),
+    "equal labels": lambda: pd.DataFrame([[1, "a"], [2, "b"]], index=[7, 7], columns=["x", "x"]),
+    "series": lambda: pd.Series([1.5, 2.5], pd.date_range("2026-01-01", periods=2), name="level"),
+}
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("frames")
+
+
+@pytest.mark.parametrize("name", FRAMES)
+def test_every_pass_gets_the_frame_that_the_step_has_returned(app, name):
+    seen = []
+
+    @app.task
+    def report() -> None:
+        seen.append(current().step("load", lambda: ({"frame": FRAMES[name]()}, 1))[0]["frame"])
+        current().sleep("nap", 60)
+
+    report.enqueue().result()
+    sent = FRAMES[name]()
+    assert_equal = pd.testing.assert_frame_equal if sent.ndim > 1 else pd.testing.assert_series_equal
+    assert len(seen) == 2
+    for frame in seen:
+        assert_equal(frame, sent, check_exact=True)
+        assert frame.to_csv() == sent.to_csv()
+
+
+def test_steps_pass_a_frame_on_and_change_it(app):
+    def extract() -> pd.DataFrame:
+        return pd.DataFrame({"price": [10, None, 30]})
+
+    def transform(frame: pd.DataFrame) -> pd.DataFrame:
+        frame["tax"] = frame["price"] / 10
+        return frame
+
+    @app.task
+    def load() -> list[float]:
+        frame = current().step("transform", transform, current().step("extract", extract))
+        current().sleep("nap", 60)
+        return frame.dropna()["tax"].tolist()
+
+    assert load.enqueue().result() == [1, 3]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda: pd.DataFrame({"cell": [object()]}), lambda: sales().set_flags(allows_duplicate_labels=False)],
+)
+def test_a_frame_that_would_change_stops_only_the_job_that_uses_it(app, make):
+    @app.task
+    def count(is_used: bool) -> int:
+        frame = current().step("load", make)
+        return len(frame) if is_used else 0
+
+    assert count.enqueue(False).result() == 0
+    with pytest.raises(JobFailed) as failure:
+        count.enqueue(True).result()
+    assert failure.value.type == "InvalidRecord"
+
+
+def test_a_sender_cannot_pass_a_frame(app):
+    @app.task
+    def take(value) -> None: ...
+
+    with pytest.raises(InvalidArguments):
+        take.enqueue(sales())
