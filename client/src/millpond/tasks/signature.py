@@ -23,7 +23,7 @@ from millpond._serde.strings import is_string_like
 from millpond._serde.typed_json import Json, TaskJson, decode_strictly, is_native
 from millpond.tasks._advice import advice_on_arguments
 from millpond.tasks._declared_types import schema_of
-from millpond.tasks._values.classes import ClassMissing, Unstorable
+from millpond.tasks._values.classes import Unstorable
 from millpond.tasks._values.restoring import own_value, received_value
 from millpond.tasks._values.shape import Shape, decode_shape
 from millpond.tasks._values.storing import TOO_LARGE, is_plain, returned_value, sent_value, shape_beside
@@ -160,7 +160,7 @@ class Signature:
             if decoded is not None and decoded.lost:
                 raise Unstorable(decoded.lost)
             return own_value(self._result.decode(bytes(result)), decoded)
-        except (Unstorable, ClassMissing) as error:
+        except (Unstorable, LookupError) as error:  # a class or an app is missing
             raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 
     def check_fields(self, arguments: bytes) -> None:

@@ -1,7 +1,8 @@
-"""A step returns pandas data frames and series."""
+"""Steps and tasks return pandas data frames and series."""
 
 from datetime import date
 from decimal import Decimal
+from typing import Any
 
 import pytest
 
@@ -19,7 +20,9 @@ def sales():
             "small": pd.Series([1, 2, 3], dtype="uint8"),
             "paid": [True, False, True],
             "size": pd.Categorical(["s", "l", None], ["s", "l"], ordered=True),
-            "at": pd.to_datetime(["2026-01-02 03:04:05.123456789", None, None], utc=True).tz_convert("Asia/Tokyo"),
+            "at": pd.to_datetime(["2026-01-02 03:04:05.123456789", None, None], utc=True).tz_convert(
+                "Asia/Tokyo"
+            ),
             "took": pd.to_timedelta([1, None, 3], "s"),
             "tags": [["x"], ("y",), None],
             "mixed": [Decimal("1.10"), float("nan"), date(2026, 1, 2)],
@@ -100,3 +103,29 @@ def test_a_sender_cannot_pass_a_frame(app):
 
     with pytest.raises(InvalidArguments):
         take.enqueue(sales())
+
+
+def test_a_task_returns_a_frame_and_the_jobs_that_it_has_enqueued(app):
+    @app.task
+    def double(number: int) -> int:
+        return 2 * number
+
+    @app.task
+    def start():
+        return double.enqueue(1)
+
+    @app.task
+    def start_many() -> dict[str, Any]:
+        return {"batch": double.enqueue_many([(2,), (3,)]), "frame": sales()}
+
+    @app.task
+    def misdeclared() -> list[Any]:
+        return double.enqueue(1)
+
+    assert start.enqueue().result().result() == 2
+    started = start_many.enqueue().result()
+    assert started["batch"].results() == [4, 6]
+    pd.testing.assert_frame_equal(started["frame"], sales(), check_exact=True)
+    with pytest.raises(JobFailed) as failure:
+        misdeclared.enqueue().result()
+    assert failure.value.type == "InvalidRecord"

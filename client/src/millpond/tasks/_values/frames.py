@@ -1,4 +1,4 @@
-"""Takes a pandas data frame or series apart, so that a step can return one, and builds it again.
+"""Takes a pandas data frame or series apart and builds it again, so that a step or a task can return one.
 
 pandas is imported only to restore one.
 """

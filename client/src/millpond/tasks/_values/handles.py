@@ -1,4 +1,4 @@
-"""Converts the handle of a job or of a batch to JSON and back, so that a step can return one."""
+"""Converts the handle of a job or of a batch to JSON and back, so that a step or a task can return one."""
 
 from __future__ import annotations
 

@@ -194,6 +194,18 @@ def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple
     try:
         data, shape = sent_value(value, converter, keeps_enums=True)
         encoded = shape_beside(data, shape, bytes_max)
+    except InvalidRecord:
+        if not is_plain_json(converter):
+            raise
+        with suppress(Unstorable):  # it may hold what no sender can pass: a handle or a data frame
+            copy, shape = copy_of(value)
+            data = bytes(copy)
+            converter.decode(data)
+            if not type_names(shape).isdisjoint((*HANDLES, FRAME)):
+                if (encoded := shape_beside(data, shape, bytes_max)) is None:
+                    raise InvalidRecord(reason=TOO_LARGE) from None
+                return data, encoded
+        raise
     except Unstorable as error:
         data, _, _ = converter._round_trip(value, keeps_floats=True)  # noqa: SLF001 - not for users
         try:
