@@ -739,4 +739,4 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
     task = app.find_task(status.call.task)
     if task is None:
         return json.decode(status.result)
-    return task.signature.decode_result(status.result, status.shape)
+    return task.signature.decode_result(status.result, status.shape, app)

@@ -153,13 +153,13 @@ class Signature:
             return self._result.encode(result), NULL
         return returned_value(result, self._result, self._bytes_max)
 
-    def decode_result(self, result: Raw, shape: Raw) -> Any:
+    def decode_result(self, result: Raw, shape: Raw, app: object = None) -> Any:
         """Raises InvalidRecord."""
         decoded = decode_shape(shape)
         try:
             if decoded is not None and decoded.lost:
                 raise Unstorable(decoded.lost)
-            return own_value(self._result.decode(bytes(result)), decoded)
+            return own_value(self._result.decode(bytes(result)), decoded, app=app)
         except (Unstorable, LookupError) as error:  # a class or an app is missing
             raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 

@@ -55,10 +55,13 @@ def _member(job: Any) -> _Member:
     return _Member(job.id, job.is_new, job._lane, job._edits, job.is_coming)  # noqa: SLF001 - not for users
 
 
-def restored_handle(read: Any, name: str) -> object:
-    """Return a handle, given its parsed JSON. Raises LookupError if this process lacks its app."""
+def restored_handle(read: Any, name: str, reader: object) -> object:
+    """Return a handle, given its parsed JSON. Raises LookupError if this process lacks its app.
+
+    `reader` is the app that reads it, or None for that of the running job.
+    """
     tasks = sys.modules["millpond.tasks"]  # the modules of apps and handles import this package
-    app = _app_named(read["app"])
+    app = _app_named(read["app"], reader or getattr(running_job.get(), "_app", None))
 
     def job_of(member: _Member) -> object:
         job = tasks.Job(app, member.id, member.lane, is_new=member.is_new, edits=member.edits)
@@ -73,8 +76,7 @@ def restored_handle(read: Any, name: str) -> object:
     return tasks.Batch(app, jobs, then, is_new=it.is_new, **state)
 
 
-def _app_named(name: str) -> object:
-    own = getattr(running_job.get(), "_app", None)
+def _app_named(name: str, own: Any) -> object:
     if own is not None and own.name == name:
         return own
     found = [app for app in sys.modules["millpond.tasks.app"].apps if app.name == name]

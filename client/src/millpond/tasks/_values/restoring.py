@@ -63,9 +63,9 @@ def restored_value(
     return own_value(read, shape, is_strict=is_strict)
 
 
-def own_value(read: Any, shape: Shape | None, *, is_strict: bool = False) -> Any:
+def own_value(read: Any, shape: Shape | None, *, is_strict: bool = False, app: object = None) -> Any:
     """Apply the shape of a value that a task or a step has returned. It may name any imported class."""
-    return read if shape is None else _Reader(is_strict=is_strict).restored(_Place(read), shape)
+    return read if shape is None else _Reader(is_strict=is_strict, app=app).restored(_Place(read), shape)
 
 
 def received_value(
@@ -133,8 +133,15 @@ class _Reader:
     """Applies a shape to what was read from JSON."""
 
     def __init__(
-        self, receiver: Json[Any] | None = None, *, is_strict: bool, allows_standard_types: bool = False
+        self,
+        receiver: Json[Any] | None = None,
+        *,
+        is_strict: bool,
+        allows_standard_types: bool = False,
+        app: object = None,
     ) -> None:
+        self._app = app
+        """The app that reads a task's result, which may hold handles of its jobs."""
         self._receiver = receiver
         """The converter whose annotation limits the types that a sender may choose, if there is a limit."""
         self._is_strict = is_strict
@@ -151,7 +158,7 @@ class _Reader:
             if shape.is_repeated or shape.is_untyped:
                 return self.restored(place, shape.copy[1])
             is_strict = self._is_strict or self._receiver is not None  # no annotation has checked a copy
-            reader = _Reader(self._receiver, is_strict=is_strict, allows_standard_types=True)
+            reader = _Reader(self._receiver, is_strict=is_strict, allows_standard_types=True, app=self._app)
             return reader.restored(place._replace(read=json.decode(shape.copy[0])), shape.copy[1])
         if shape.differs:
             self._note(shape.differs, place)
@@ -204,7 +211,7 @@ class _Reader:
         if shape.type == "float":
             return float(shape.detail)
         if shape.type in HANDLES:
-            return restored_handle(place.read, shape.type)
+            return restored_handle(place.read, shape.type, self._app)
         if shape.type == FRAME:
             return frame_from(self._with_details(place, shape))
         if shape.type in _COLLECTIONS:  # a set can only take items that are hashable
