@@ -195,17 +195,11 @@ def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple
         data, shape = sent_value(value, converter, keeps_enums=True)
         encoded = shape_beside(data, shape, bytes_max)
     except InvalidRecord:
-        if not is_plain_json(converter):
+        if (own := _with_handles_or_frames(value, converter)) is None:
             raise
-        with suppress(Unstorable):  # it may hold what no sender can pass: a handle or a data frame
-            copy, shape = copy_of(value)
-            data = bytes(copy)
-            converter.decode(data)
-            if not type_names(shape).isdisjoint((*HANDLES, FRAME)):
-                if (encoded := shape_beside(data, shape, bytes_max)) is None:
-                    raise InvalidRecord(reason=TOO_LARGE) from None
-                return data, encoded
-        raise
+        data, shape = own
+        if (encoded := shape_beside(data, shape, bytes_max)) is None:
+            raise InvalidRecord(reason=TOO_LARGE) from None
     except Unstorable as error:
         data, _, _ = converter._round_trip(value, keeps_floats=True)  # noqa: SLF001 - not for users
         try:
@@ -216,6 +210,18 @@ def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple
         is_equal = not _differ(value, converter.decode(data)) and is_plain_json(converter)
         encoded = NULL if is_equal else Raw(encode(lost_value(value, reason)))
     return data, encoded
+
+
+def _with_handles_or_frames(value: object, converter: Json[Any]) -> tuple[bytes, Shape | None] | None:
+    """Return the JSON and the shape of a result that has such parts, which no sender can pass, at places that
+    its annotation leaves open. For any other result, return None.
+    """
+    with suppress(Unstorable, *_ERRORS):
+        data, shape = copy_of(value)
+        if is_plain_json(converter) and not type_names(shape).isdisjoint((*HANDLES, FRAME)):
+            converter.decode(bytes(data))
+            return bytes(data), shape
+    return None
 
 
 def sent_to_job(value: object, bytes_max: int = VALUE_BYTES_MAX) -> tuple[bytes, Raw]:
