@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
 from millpond import mirror
 from millpond._transport.admin import erasures
+from millpond.backup import _copying
 from millpond.errors import Forbidden
+from millpond.mirror._applying import Applier
 from millpond.wire.records.batch import unpacked_body
 from millpond_broker.core.metadata import erasures as stored_erasures
 from millpond_broker.storage.files import OsFiles
@@ -52,6 +54,27 @@ def topic_ids(client):
     return {name: client.connection.view.topics[name].topic_id for name in TOPICS}
 
 
+async def stage_a_record_of_ann(pair, monkeypatch):
+    """Complete a moment in which it lies behind an open transaction, so that it is not applied."""
+    is_read = asyncio.Event()
+    find_cut = _copying.find_cut
+
+    async def tell(*arguments):
+        is_read.set()
+        return await find_cut(*arguments)
+
+    monkeypatch.setattr(_copying, "find_cut", tell)
+    moments = asyncio.Queue()
+    async with AsyncExitStack() as stack:
+        books = await stack.enter_async_context(pair.source.producer(transactional_id="books"))
+        async with pair.source.producer() as producer, books.transaction():
+            await books.send("events", b"bob", key=b"bob")
+            await producer.send("events", SECRET, key=b"ann")
+            await stack.enter_async_context(pair.mirroring(every=3600, on_status=moments.put_nowait))
+            await asyncio.wait_for(is_read.wait(), 30)
+        assert (await asyncio.wait_for(moments.get(), 30)).problem == ""
+
+
 async def check_promotion(pair):
     promoted = await mirror.promote(pair.standby)
     assert (promoted.notes, promoted.missing, promoted.scheduled) == ((), (), 1)
@@ -81,15 +104,19 @@ async def test_a_standby_erases_in_place_and_keeps_the_later_records_of_the_key(
 async def test_a_promotion_begins_the_erasures_that_its_mirror_could_not(pair, tmp_path, monkeypatch):
     await fill(pair.source)
     await pair.mirror_once()
+    await stage_a_record_of_ann(pair, monkeypatch)
     await erase_ann(pair.source)
     is_reached = asyncio.Event()
+    apply = Applier.apply
 
-    async def hang(*_arguments):
-        is_reached.set()
-        await asyncio.Event().wait()
+    async def hang(applier, moment):
+        if applier._staging.head.erasures:
+            is_reached.set()
+            await asyncio.Event().wait()
+        return await apply(applier, moment)
 
     with monkeypatch.context() as patched:
-        patched.setattr(erasures, "begin_in_standby", hang)
+        patched.setattr(Applier, "apply", hang)
         async with pair.mirroring():
             await asyncio.wait_for(is_reached.wait(), 30)
     await check_promotion(pair)
