@@ -81,6 +81,19 @@ def test_a_dry_run_counts_and_a_repeated_erase_takes_the_later_records():
     play(story)
 
 
+def test_a_tombstone_is_not_counted():
+    async def story(_world, client):
+        await fill(client, cleanup_policy="compact")
+        options = [{}, {"dry_run": True}, {}]
+        assert [(await client.admin.erase("events", keys=[b"bob"], **it)).records for it in options] == [
+            1,
+            0,
+            0,
+        ]
+
+    play(story, brokers=1, voters=1)
+
+
 def test_a_broker_that_was_down_erases_by_itself():
     async def story(world, client):
         await fill(client)
@@ -201,7 +214,8 @@ def test_what_cannot_be_erased_is_rejected():
             ("nothing", [b"ann"], UnknownTopic),
             (part, [b"ann"], InvalidRequest),
             ("__queues", [b"ann"], UnknownTopic),
-            *(("events", wrong, InvalidConfig) for wrong in ([], b"ann", "ann", ["ann"], [None])),
+            ("events", [], InvalidConfig),
+            *(("events", wrong, TypeError) for wrong in (b"ann", "ann", ["ann"], [None])),
         ]:
             with pytest.raises(error):
                 await client.admin.erase(topic, keys=keys)

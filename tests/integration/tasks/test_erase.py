@@ -2,11 +2,13 @@
 
 import threading
 from contextlib import closing, suppress
+from unittest.mock import patch
 
 import pytest
 
 from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownJob
 from millpond.tasks import App, JobCancelled, JobFailed, current
+from millpond.tasks._erasure import _ClusterLogs
 from millpond.testing import LocalCluster
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -261,7 +263,9 @@ def test_an_erase_fails_for_as_long_as_a_broker_is_down(app, brokers, ann):
     assert files_with(brokers, ann) == []
 
 
-@pytest.mark.parametrize("wanted", [{}, {"field": "customer"}, {"field": "customer="}, {"ids": "one"}])
+@pytest.mark.parametrize(
+    "wanted", [{}, {"field": "customer"}, {"field": "customer="}, {"field": {"a": 1}}, {"ids": "one"}]
+)
 def test_a_call_that_names_nobody_is_rejected(app, wanted):
     with pytest.raises(InvalidConfig):
         app.erase(**wanted)
@@ -278,3 +282,45 @@ def test_a_customer_whose_id_differs_only_in_case_is_kept(app):
 
     erased, _ = bill.enqueue("cus_aB1"), bill.enqueue("cus_Ab1")
     assert app.erase(field="customer=cus_aB1", dry_run=True).jobs == (erased.id,)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_task_that_erases_keeps_its_own_job(app, ann, is_async):
+    @app.task(name="bill")
+    def bill(customer: str) -> None: ...
+
+    def forget(customer: str) -> dict[str, int]:
+        return current().step("erase", lambda: app.erase(field=f"customer={customer}").tasks)
+
+    async def aforget(customer: str) -> dict[str, int]:
+        return (await app.aerase(field=f"customer={customer}")).tasks
+
+    task = app.task(name="forget", retries=0)(aforget if is_async else forget)
+    with working(app):
+        bill.enqueue(ann).result(timeout=WAIT_SECONDS)
+        assert task.enqueue(ann).result(timeout=WAIT_SECONDS) == {"bill": 1}
+
+
+def test_a_child_cannot_erase_its_parent(app, ann):
+    @app.task(name="forget", retries=0)
+    def forget(customer: str) -> None:
+        app.erase(field=f"customer={customer}")
+
+    @app.task(name="leave", retries=0)
+    def leave(customer: str) -> None:
+        current().call("forget", forget.later(customer))
+
+    with working(app), pytest.raises(JobFailed, match="InvalidRequest"):
+        leave.enqueue(ann).result(timeout=WAIT_SECONDS)
+    assert set(states(app).values()) == {"failed"}
+
+
+def test_what_an_interrupted_erase_has_left_is_removed_but_not_reported(app, brokers, ann, bob):
+    @app.task(name="bill")
+    def bill(customer: str) -> None: ...
+
+    bill.enqueue(ann)
+    with patch.object(_ClusterLogs, "remove", side_effect=TimeoutError), pytest.raises(TimeoutError):
+        app.erase(field=f"customer={ann}")
+    assert app.erase(field=f"payer={bob}").jobs == ()
+    assert files_with(brokers, ann) == []

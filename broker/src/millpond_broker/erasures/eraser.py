@@ -181,7 +181,7 @@ class Eraser:
         # A log that is not known to match its leader's may have records after an erasure's end.
         is_following = following is not None and following.serves(following.leader_epoch)
         if log is None or erasing is None or not (partition.leader or is_following):
-            raise BrokerNotReady(reason="this replica neither leads nor follows a leader")
+            raise BrokerNotReady(reason="this replica is waiting for its leader")
         if log.has_asides:
             raise BrokerNotReady(reason="this replica is being copied again after damage")
         if not all(_is_trimmed(log, erasure, partition.key) for erasure in erasures):

@@ -84,7 +84,7 @@ class Preparing:
         covered = Covered(1, topic_id, digests_of(keys, topic_id), log.log_end, leader.config.leader_epoch)
         found: list[CleanedSegment] = []
         await self._partitions.cleaner.erase(partition, Erasing((covered,)), found.append, is_dry=True)
-        return sum(count for segment in found for _, count in segment.erased)
+        return sum(dict(segment.erased).get(covered.number, 0) for segment in found)
 
     async def prepare(self, topic_id: bytes, number: int, keys: Collection[bytes]) -> Prepared:
         """Make sure that no queue or table needs the records of these keys, up to the returned offset."""

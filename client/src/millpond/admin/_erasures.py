@@ -31,7 +31,7 @@ class Erasure:
     """What an erase has removed so far, or what a dry run would remove."""
 
     records: int = 0
-    """The number of records, including dead letters. Replicas count once."""
+    """The number of records, including dead letters but not tombstones. Replicas count once."""
     scheduled: int = 0
     """The number of scheduled messages."""
     rewritten_bytes: int = 0
@@ -66,7 +66,8 @@ class ErasureAdmin:
 
         Args:
             topic: The name of an existing topic.
-            keys: The keys. One call for many keys takes little longer than a call for one.
+            keys: The keys as they are stored, such as `b"17"` for a JSON number. One call for many keys takes
+                little longer than a call for one.
             dry_run: Count the records without changing anything.
             progress: A function that is called regularly with the state of the erase.
             timeout: Seconds to wait. Brokers read whole partitions, so this can take a long time.
@@ -164,7 +165,7 @@ class ErasureAdmin:
 
     async def _remaining_at(self, broker: int, erasures: Begun, *, is_down: bool) -> str:
         if is_down:
-            return f"broker {broker} is down, and erases when it is back"
+            return f"broker {broker}: it is down, and erases when it is back"
         first, *others = await calls.remaining_at(self._connection, broker, erasures) or [
             "it has not confirmed"
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Final
@@ -14,6 +15,7 @@ from millpond.tasks._rules.erasing import JobErasure, erase_jobs, find_jobs
 from millpond.tasks._rules.erasure_search import Search
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.backends.cluster import PAGE_MESSAGES, ClusterPort
+from millpond.tasks.context import running
 from millpond.wire.durations import Duration
 from millpond.wire.errors import ErasureIncomplete, InvalidRequest
 from millpond.wire.records.record import Record
@@ -39,21 +41,24 @@ async def erase(
     timeout: Duration,
 ) -> JobErasure:
     """As `App.erase`."""
-    search = Search(ids, field)
     if not isinstance(port := jobs.port, ClusterPort):
         raise InvalidRequest(
             reason="only an app on a cluster can erase jobs, not one in a directory or in memory"
         )
+    own = running.get()
+    own_task, own_id = (own.task, own.id) if own and own._app.name == port.app else ("", "")  # noqa: SLF001 - it is not for programs
+    search = Search(ids, field, own_task)
     await port.client.admin.describe_topic(port.state_topic)
     logs = _ClusterLogs(port, progress, timeout)
     if dry_run:
         await find_jobs(search, logs)
         erasure = await logs.count(search)
     else:
-        await erase_jobs(jobs, search, logs, await port.owners())
+        await erase_jobs(jobs, search, logs, await port.owners(), own_id)
         erasure = await logs.finish()
     return JobErasure(
-        jobs=search.ids,
+        jobs=tuple(search.asked),
+        tasks=dict(Counter(search.asked.values())),
         schedules=tuple(sorted(search.schedules)),
         records=erasure.records,
         rewritten_bytes=erasure.rewritten_bytes,

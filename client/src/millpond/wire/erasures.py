@@ -22,8 +22,8 @@ ERASURE_SECONDS_MAX: Final = 3600.0
 """The default timeout of an erase, which reads whole partitions."""
 NO_END: Final = (1 << 63) - 1
 """The end of an erasure in a partition without a leader. Only the leader epoch bounds it there."""
-TRIMMED: Final = 0
-"""Stands in for the number of an erasure if a record is removed because it was trimmed."""
+UNCOUNTED: Final = 0
+"""Stands in for the number of an erasure for a record that was trimmed, and for a tombstone."""
 
 
 def digests_of(keys: Iterable[bytes], salt: bytes) -> bytes:
@@ -76,7 +76,7 @@ class Erasing:
         """
         header = batch.header
         if header.next_offset <= min(self.trimmed_to, log_start):
-            return dict.fromkeys(range(header.record_count), TRIMMED)
+            return dict.fromkeys(range(header.record_count), UNCOUNTED)
         covering = [
             it
             for it in self.covered
@@ -85,10 +85,11 @@ class Erasing:
         if not covering or not header.attributes & Attributes.KEYS:
             return {}
         try:
-            keys, _, offsets = keys_of(batch)
+            keys, valueless, offsets = keys_of(batch)
         except CorruptBatch:  # its producer sent it so, and nobody can read a key in it
             return {}
-        return _covered_records(covering, keys or (), offsets)
+        erased = _covered_records(covering, keys or (), offsets)
+        return erased | dict.fromkeys(erased.keys() & valueless, UNCOUNTED)
 
     def filtered(self, batch: Batch, log_start: int) -> Batch:
         """Return a batch without its erased records, or itself if it has none. Raises as `erased_in`."""

@@ -657,6 +657,10 @@ def erase(common: CommonOptions, app: str, ids: tuple[str, ...], *, field: str |
     for name in (*erasure.jobs, *erasure.schedules) if dry_run else ():
         print(printable(name))
     print(f"{'would erase' if dry_run else 'erased'} {counts}, in {counted(erasure.records, 'record')}")
+    for task, count in erasure.tasks.items():
+        print(f"  {printable(task)}: {counted(count, 'job')}")
+    if field is not None and not erasure.jobs:
+        say(f"no job has the argument {field!r}; its name and its value must match exactly")
 
 
 @command.command("delete")

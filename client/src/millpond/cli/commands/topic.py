@@ -469,6 +469,8 @@ def erase(common: CommonOptions, name: str, *, keys: tuple[str, ...], dry_run: b
             timeout=ERASE_SECONDS if common.timeout is None else common.timeout,
         )
         print_erasure(common, erasure, dry_run=dry_run)
+        if not erasure.records + erasure.scheduled:
+            say(f"no record has the key {' or '.join(map(repr, keys[:3]))}; a key must match byte for byte")
 
     with_client(common, work)
 

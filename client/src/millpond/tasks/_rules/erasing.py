@@ -20,7 +20,7 @@ from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all
 from millpond.tasks._rules.port import Port
 from millpond.tasks._rules.schedules import decode_schedule, remove_schedule
 from millpond.wire.as_dict import AsDict
-from millpond.wire.errors import UnknownJob
+from millpond.wire.errors import InvalidRequest, UnknownJob
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +29,8 @@ class JobErasure(AsDict):
 
     jobs: tuple[str, ...]
     """The IDs of the jobs, including children and jobs of which only a message was left."""
+    tasks: dict[str, int]
+    """The number of these jobs, by task."""
     schedules: tuple[str, ...]
     """The IDs of the dynamic schedules that have had the argument."""
     records: int
@@ -60,11 +62,17 @@ async def find_jobs(search: Search, logs: Logs) -> None:
         await logs.read(search)
 
 
-async def erase_jobs(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str]) -> None:
-    """Erase what a search finds. `owners` has a job id for each partition of the state topic."""
+async def erase_jobs(jobs: Jobs, search: Search, logs: Logs, owners: Sequence[str], own_id: str = "") -> None:
+    """Erase what a search finds. `owners` has a job id for each partition of the state topic. `own_id` is
+    the job that erases.
+    """
     port = jobs.port
     await ask(port, Erase(owners[0], ""))  # no job has this run, so it only checks the permission
     await find_jobs(search, logs)
+    if own_id in search.asked:
+        raise InvalidRequest(
+            reason=f"job {own_id} would cancel itself; enqueue the erase as a job of its own, not as a child"
+        )
     if search.schedules:
         await _remove_schedules(port, search)
         await find_jobs(search, logs)

@@ -45,13 +45,15 @@ class FoundJob(NamedTuple):
     lane: str
     batch: str
     """The batch that it belongs to, or that of its parent's step."""
+    task: str
 
 
 class Search:
     """What is known about the jobs with these ids or this argument. Raises InvalidConfig."""
 
-    def __init__(self, ids: Collection[str], field: str | None) -> None:
-        path, _, value = (field or "").partition("=")
+    def __init__(self, ids: Collection[str], field: str | None, own_task: str = "") -> None:
+        """`own_task` is the task that erases. Its jobs are likely to have the argument, and are kept."""
+        path, _, value = field.partition("=") if isinstance(field, str) else ("", "", "")
         if field is not None and not (path.strip() and value.strip()):  # a bare name would match everyone
             raise InvalidConfig(key="field", reason=f"must be NAME=VALUE, not {field!r}")
         if isinstance(ids, str) or not (ids or field):
@@ -59,6 +61,7 @@ class Search:
         self._named = set(ids)
         self._field = field
         self._path = path
+        self._own_task = own_task
         self.finds_all = True
         """False once the erasure has begun. A later call of the customer is then kept."""
         self.jobs: dict[str, FoundJob] = {}
@@ -74,6 +77,8 @@ class Search:
         """By partition and name, the state keys with data. One that stays has its run, which may be empty."""
         self._runs: set[str] = set()
         """Those of `jobs`, and of the markers of earlier erasures, which may have been interrupted."""
+        self._asked: set[str] = set()
+        """The runs and ids that this search is for. Other jobs are left from interrupted erasures."""
         self._ids: set[str] = set()
         self._outputs: set[str] = set()
         self._orders: set[str] = set()
@@ -94,9 +99,10 @@ class Search:
         """The id of the job of each run whose keys stay."""
 
     @property
-    def ids(self) -> tuple[str, ...]:
-        """The ids of the jobs that were found, except those that now name a job that stays."""
-        return tuple(sorted({it.id for it in self.jobs.values()} - self._ids_of_others))
+    def asked(self) -> dict[str, str]:
+        """The task of each job that was asked for, unless its id now names a job that stays."""
+        found = sorted(it for run, it in self.jobs.items() if run in self._asked)
+        return {it.id: it.task for it in found if it.id not in self._ids_of_others}
 
     def end_pass(self) -> bool:
         """Return whether the pass has learned something with which another pass could find more."""
@@ -104,8 +110,8 @@ class Search:
         self._child_batches = {it for it, run in self._step_batches.items() if run not in self.spared}
         self._erased_ids = self._ids - self._ids_of_others
         facts = self._runs, self._orders, self._child_batches, self._failed, self._copies, self._erased_ids
-        known = self._knowledge
-        self._knowledge = *map(len, facts), sum(map(len, self._results.values())), self.spared
+        known, results = self._knowledge, sum(map(len, self._results.values()))
+        self._knowledge = *map(len, facts), len(self._asked), results, self.spared
         return self._knowledge != known and bool(self._runs)
 
     def matches(self, call: TaskCall) -> bool:
@@ -123,17 +129,23 @@ class Search:
     def _takes(self, call: TaskCall) -> bool:
         """Note a call if it is wanted, and return whether it is."""
         run = run_of(call)
+        is_named = (self.finds_all and call.id in self._named) or (
+            (self.finds_all or call.is_follow_up) and call.task != self._own_task and self.matches(call)
+        )
+        batch = call.member.batch if call.member else ""
+        receiver = json.decode(call.arguments)["job"] if call.task == UNREAD_MESSAGE else None
         is_wanted = (
-            (run in self._runs and (run not in self._of_others or self.matches(call)))
-            or (call.member is not None and call.member.batch in self._child_batches)
-            or (call.task == UNREAD_MESSAGE and json.decode(call.arguments)["job"] in self._erased_ids)
-            or (self.finds_all and call.id in self._named)
-            or ((self.finds_all or call.is_follow_up) and self.matches(call))
+            is_named
+            or (run in self._runs and (run not in self._of_others or self.matches(call)))
+            or batch in self._child_batches
+            or receiver in self._erased_ids
         )
         if not is_wanted or self.is_of_another(call):
             return False
         self._add(run, call.id)
-        self.jobs[run] = FoundJob(call.id, call.lane, call.member.batch if call.member else "")
+        self.jobs[run] = FoundJob(call.id, call.lane, batch, call.task)
+        if is_named or not self._asked.isdisjoint((self._step_batches.get(batch), receiver)):
+            self._asked |= {run, call.id}
         if call.pause_label is not None:
             self._orders.add(call.order)
         return True

@@ -93,6 +93,7 @@ class ClusterPort(RealPort):
         value_bytes_max: int = VALUE_BYTES_MAX,
     ) -> None:
         self.client = client
+        self.app = app
         self._connection = client.connection
         self._lane_admin = LaneAdmin(client.connection)
         self._timeout = timeout
