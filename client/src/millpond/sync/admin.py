@@ -213,7 +213,8 @@ class Admin:
 
     Args:
         topic: The name of an existing topic.
-        keys: The keys. One call for many keys takes little longer than a call for one.
+        keys: The keys as they are stored, such as `b"17"` for a JSON number. One call for many keys takes
+            little longer than a call for one.
         dry_run: Count the records without changing anything.
         progress: A function that is called regularly with the state of the erase.
         timeout: Seconds to wait. Brokers read whole partitions, so this can take a long time.
