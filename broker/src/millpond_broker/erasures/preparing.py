@@ -65,6 +65,13 @@ def erasable_topic(image: MetadataImage, topic_id: bytes) -> TopicImage:
     return topic
 
 
+async def _commit_all(partition: Partition) -> None:
+    log, leader = partition.leading()
+    committed = WaitingCaller(asyncio.get_running_loop().create_future())
+    if not leader.wait(log.log_end, Acks.ALL, committed):
+        await committed.done
+
+
 class Preparing:
     """Serves the calls for the partitions that this broker leads. Callers set the deadlines."""
 
@@ -91,6 +98,7 @@ class Preparing:
         topic = erasable_topic(self._metadata.image, topic_id)
         partition = self._partitions.find(topic_id, number)
         await partition.confirm_leadership()
+        await _commit_all(partition)  # with acks=leader, acknowledged records lie above the high watermark
         end = partition.offsets(None)[0].high_watermark
         if topic.config.cleanup_policy != "delete":
             return Prepared(await self._delete_keys(topic, partition, keys), [])
