@@ -6,8 +6,14 @@ import asyncio
 from unittest.mock import patch
 
 import pytest
+from msgspec import Raw
 
+from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.status import Status
 from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownTopic
+from millpond.tasks._erasure import erase
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks.backends.cluster import STATE_CONFIG, ClusterPort
 from millpond.wire.erasures import KEYS_MAX, Erasing
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.queues.pending_dead_letters import Letters
@@ -108,6 +114,21 @@ def test_a_broker_that_was_down_erases_by_itself():
     play(story)
 
 
+def test_a_record_that_only_the_leader_has_acknowledged_is_erased():
+    async def story(world, client):
+        await fill(client)
+        state = state_of(world, "events")
+        follower = world.hosts[min(set(state.replicas) - {state.leader})]
+        follower.speed.stall = 1.0
+        async with client.producer(acks="leader") as producer:
+            await producer.send("events", ANN, key=b"ann")
+        follower.speed.stall = 0.0
+        assert (await client.admin.erase("events", keys=[b"ann"])).records == 3
+        assert holders(world) == []
+
+    play(story)
+
+
 def test_a_broker_that_is_no_replica_any_more_is_waited_for():
     async def story(world, client):
         await fill(client)
@@ -173,6 +194,30 @@ def test_other_dead_letters_keep_their_reasons():
         assert (await client.admin.erase("events", keys=[b"ann"])).records == 4
         (left,) = await client.admin.peek("events", "mail", state="dead")
         assert (left.record.key, BOB.decode() in left.reason, holders(world)) == (b"bob", True, [])
+
+    play(story)
+
+
+def test_a_follower_loses_an_expired_job_that_only_its_leader_has_compacted_away():
+    state = "tasks.shop.state"
+    status = Status(TaskCall("order-17", "bill", "default", Raw(b'{"customer":"%s"}' % ANN), 0, 0), "done")
+
+    async def story(world, client):
+        await client.admin.create_topic(state, partitions=1, config=STATE_CONFIG)
+        async with client.table(state, lazy=True) as table:
+            await table.set(b"job:order-17", encode(status))
+            await table.delete(b"job:order-17")
+        partition = state_of(world, state)
+        follower = min(set(partition.replicas) - {partition.leader})
+        world.hosts[follower].kill()
+        await within(60, lambda: follower not in state_of(world, state).isr)
+        await client.admin.compact_topic(state)
+        world.hosts[follower].start()
+        await within(60, world.is_whole)
+        assert holders(world) == [follower]
+        jobs = Jobs(ClusterPort(client, "shop"))
+        await erase(jobs, (), field=f"customer={ANN.decode()}", dry_run=False, progress=None, timeout=60)
+        assert holders(world) == []
 
     play(story)
 

@@ -163,6 +163,25 @@ def test_a_parent_keeps_all_but_what_it_has_of_an_erased_child(app, brokers, ann
         assert files_with(brokers, ann) == []
 
 
+def test_a_child_is_erased_with_a_parent_of_which_only_the_message_is_left(app, brokers, ann, bob):
+    @app.task(name="mail")
+    def mail(address: str) -> None: ...
+
+    @app.task(name="welcome")
+    def welcome(customer: str) -> None:
+        current().call("mail", mail.later(f"{customer}@example.com"))
+
+    state = f"tasks.{app.name}.state"
+    with working(app), brokers.sync_client() as client, client.table(state, lazy=True) as table:
+        for customer in (bob, ann):
+            job = welcome.enqueue(customer)
+            job.result(WAIT_SECONDS)
+            table.delete(f"job:{job.id}".encode())  # as its expiry does
+        client.admin.compact_topic(state)
+    assert erased(app, brokers, ann).tasks == {"welcome": 1, "mail": 1}
+    assert [it.task for it in app.jobs()] == ["mail"]
+
+
 def test_a_job_that_is_now_another_customers_loses_only_its_earlier_values(app, brokers, ann, bob):
     @app.task(name="visit")
     def visit(customer: str) -> str:

@@ -15,6 +15,7 @@ from typing import Final
 
 from millpond.wire.erasures import DIGEST_BYTES, KEYS_MAX, SALT_BYTES
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.jobs import is_state_of_app
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedLog, RecordErasureTrims
@@ -188,6 +189,10 @@ class Eraser:
             if partition.leader and partition.topic_id == self._metadata.image.role.staging_id:
                 deletion.trim_mirrored(partition, erasing.trimmed_to)  # it has no coordinator (rule E6)
             raise BrokerNotReady(reason="this replica has not been trimmed yet")
+        # The client has searched only what compaction has left of the leader's log (rule J29).
+        compacts = is_state_of_app(partition.name.topic) and log.options.compaction is not None
+        if compacts and partition.stable_end < erasing.end and not self._partitions.is_in_sync(partition):
+            raise BrokerNotReady(reason="this replica is catching up")
         progress = {erasure.number: self._progress_of(erasure) for erasure in erasures}
 
         def count(segment: CleanedSegment) -> None:
@@ -197,6 +202,8 @@ class Eraser:
             self._progress_of(erasures[0]).rewritten_bytes += segment.size_bytes
 
         await self._partitions.cleaner.erase(partition, erasing, count)
+        if compacts:
+            await self._partitions.cleaner.clean(partition, is_forced=True)
         for each in progress.values():
             each.cleaned.add(partition.key)
 

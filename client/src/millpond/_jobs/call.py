@@ -186,6 +186,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """A digest of the job's order value. Equal values give the same digest in all tasks (rule J21)."""
     lenders: dict[str, str] = {}
     """For a child: the `order` of each job that waits for it, directly or not, with the nearest such job."""
+    parent_run: str = ""
+    """For a child: the run of its parent, whose history may expire long before the child (rule J29)."""
     follows: str = ""
     """An earlier job with the same unique key. This job waits while that one undoes steps (rule J5)."""
     schedule: str = ""

@@ -138,9 +138,10 @@ class _ClusterLogs:
 
     async def remove(self, search: Search, state_ends: Mapping[int, int]) -> None:
         for topic, keys in (await self._keys_by_topic(search)).items():
+            is_state = topic == self._port.state_topic  # a follower may have values that its leader lacks
             # Brokers hide the records of an incomplete erasure. A new one shows whether they are gone.
-            if keys or await is_incomplete(self._connection, topic, self._deadline):
-                ends = state_ends if topic == self._port.state_topic else None
+            if keys or is_state or await is_incomplete(self._connection, topic, self._deadline):
+                ends = state_ends if is_state else None
                 begin = self._admin._begin_erasure  # noqa: SLF001 - it is not for programs
                 self._begun.append(await begin(topic, keys or [b""], self._deadline, table_ends=ends))
 

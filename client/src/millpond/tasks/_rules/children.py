@@ -13,7 +13,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import Member, TaskCall, encode
-from millpond._jobs.history import Entry, JobHistory, Raised
+from millpond._jobs.history import Entry, JobHistory, Raised, run_of
 from millpond._jobs.ids import id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Enqueue
 from millpond._jobs.owner.finalizing import is_undecided
@@ -124,7 +124,7 @@ async def enqueue(
             member = Member(batch, at, entry.index, True, is_watched=True)
             watcher = Watcher(parent.id, member, entry.name, entry.tries, ended_lenders)
             if status is None:
-                call = replace(_new_child(entry, calls, member), lenders=lenders)
+                call = replace(_new_child(entry, calls, member), lenders=lenders, parent_run=run_of(parent))
             elif status.owned is not None and watcher in status.owned.watchers and not is_undecided(status):
                 continue
             else:

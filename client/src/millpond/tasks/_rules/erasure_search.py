@@ -86,9 +86,12 @@ class Search:
         """The run that has started each batch of children."""
         self._of_others: set[str] = set()
         self._ids_of_others: set[str] = set()
+        self._shared: set[str] = set()
+        """The runs that have had another customer's call. Their children may be that customer's."""
+        self._parents: set[str] = set()
         self._child_batches: set[str] = set()
         self._erased_ids: set[str] = set()
-        """These two and `spared` follow from the three above, once a pass has seen each job's last record."""
+        """These three and `spared` follow from those above, once a pass has seen each job's last record."""
         self._knowledge: object = None
         self._failed: set[str] = set()
         self._results: dict[str, set[tuple[int, int, str]]] = defaultdict(set)
@@ -108,10 +111,11 @@ class Search:
         """Return whether the pass has learned something with which another pass could find more."""
         self.spared = set(self._of_others)
         self._child_batches = {it for it, run in self._step_batches.items() if run not in self.spared}
+        self._parents = self.jobs.keys() - self._shared
         self._erased_ids = self._ids - self._ids_of_others
         facts = self._runs, self._orders, self._child_batches, self._failed, self._copies, self._erased_ids
         known, results = self._knowledge, sum(map(len, self._results.values()))
-        self._knowledge = *map(len, facts), len(self._asked), results, self.spared
+        self._knowledge = *map(len, facts), len(self._asked), results, self.spared, self._parents
         return self._knowledge != known and bool(self._runs)
 
     def matches(self, call: TaskCall) -> bool:
@@ -138,13 +142,16 @@ class Search:
             is_named
             or (run in self._runs and (run not in self._of_others or self.matches(call)))
             or batch in self._child_batches
+            or call.parent_run in self._parents
             or receiver in self._erased_ids
         )
+        if run in self._runs and self.is_of_another(call):
+            self._shared.add(run)
         if not is_wanted or self.is_of_another(call):
             return False
         self._add(run, call.id)
         self.jobs[run] = FoundJob(call.id, call.lane, batch, call.task)
-        if is_named or not self._asked.isdisjoint((self._step_batches.get(batch), receiver)):
+        if is_named or not self._asked.isdisjoint((self._step_batches.get(batch), call.parent_run, receiver)):
             self._asked |= {run, call.id}
         if call.pause_label is not None:
             self._orders.add(call.order)
