@@ -10,7 +10,7 @@ from msgspec import Raw
 
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.status import Status
-from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, UnknownTopic
+from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, NotEnoughReplicas, UnknownTopic
 from millpond.tasks._erasure import erase
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.backends.cluster import STATE_CONFIG, ClusterPort
@@ -157,6 +157,37 @@ def test_an_open_transaction_that_has_scheduled_a_message_holds_up_the_erase():
         await within(60, lambda: is_finished(world))
         await asyncio.sleep(5)
         assert (holders(world), [value for _, value in await read(client)]) == ([], [BOB] * 21)
+
+    play(story)
+
+
+@pytest.mark.parametrize("open_seconds", [2, 20])
+def test_an_erase_of_a_queue_succeeds_only_if_its_open_transaction_ends_in_time(open_seconds):
+    async def story(world, client):
+        await fill(client)
+        await client.admin.alter_queue("events", "mail", lease=10)
+        async with client.producer(transactional_id="books") as producer, producer.transaction():
+            await producer.send("events", ANN, key=b"ann")
+            erasing = asyncio.create_task(client.admin.erase("events", keys=[b"ann"]))
+            await asyncio.sleep(open_seconds)
+        (outcome,) = await asyncio.gather(erasing, return_exceptions=True)
+        assert isinstance(outcome, ErasureIncomplete) == (open_seconds == 20)
+        assert (holders(world), await read(client)) == ([], [(1, BOB)])
+
+    play(story)
+
+
+def test_an_erase_fails_soon_if_a_partition_accepts_no_writes():
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1, replicas=3, min_insync=3)
+        await client.admin.alter_queue("events", "mail", lease=10)
+        async with client.producer() as producer:
+            await producer.send("events", ANN, key=b"ann")
+        world.hosts[state_of(world, "events").replicas[-1]].kill()
+        await asyncio.sleep(20)
+        async with asyncio.timeout(120):
+            with pytest.raises(NotEnoughReplicas):
+                await client.admin.erase("events", keys=[b"ann"])
 
     play(story)
 

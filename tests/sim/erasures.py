@@ -162,13 +162,13 @@ class Run:
     async def _transact(self) -> None:
         """Leave a transaction open during an erase, and then commit or abort it."""
         async with self._client.producer(transactional_id="books") as producer, producer.transaction() as txn:
-            records = await self._send(LOG, producer, is_owed=False)
+            records = await self._send(self._random.choice((LOG, QUEUE)), producer, is_owed=False)
             erased = await self._erase()
             if self._random.random() < 0.3:
                 await txn.abort()
                 return
         for sent in records:
-            sent.is_owed = sent.has_arrived and (LOG, sent.key) not in erased
+            sent.is_owed = sent.has_arrived and (sent.topic, sent.key) not in erased
 
     # --- the operator -----------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.erasures import Covered, Erasing, digests_of
@@ -28,8 +28,10 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.cleaning import CleanedSegment
 from millpond_broker.system import Clock
 
-LETTERS_SECONDS: Final = 0.05
-"""The pause between two checks for dead letters that are being written."""
+POLL_SECONDS: Final = 0.05
+"""The pause between two checks for open transactions, and for dead letters that are being written."""
+TRANSACTION_SECONDS: Final = 5.0
+"""How long a partition with queues waits for its open transactions."""
 REASONS_COUNTED_MAX: Final = 10_000
 """How many distinct reasons of dead letters are counted."""
 _UNSETTLED: Final = (State.READY, State.LEASED, State.WAITING)
@@ -40,6 +42,7 @@ class Prepared(NamedTuple):
 
     end: int
     reasons: list[str]
+    is_held_up: bool = False
 
 
 def groups_of(image: MetadataImage, topic: TopicImage) -> dict[str, bool]:
@@ -103,7 +106,13 @@ class Preparing:
         if topic.config.cleanup_policy != "delete":
             return Prepared(await self._delete_keys(topic, partition, keys), [])
         reasons = Counter[str]()
-        for group, has_letters in groups_of(self._metadata.image, topic).items():
+        groups = groups_of(self._metadata.image, topic)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TRANSACTION_SECONDS):
+                while groups and partition.stable_end < end:  # noqa: ASYNC110 - nothing announces it
+                    await asyncio.sleep(POLL_SECONDS)
+        is_held_up = bool(groups) and partition.stable_end < end
+        for group, has_letters in groups.items():
             queue = Queue(group, topic_id, number)
             dead = Selection([State.DEAD], Range(0, end), keys, letters_of=group if has_letters else "")
             if has_letters:
@@ -113,8 +122,8 @@ class Preparing:
             # A message that is dead already gets its letter, which must be there before the letters are
             # erased.
             while not has_letters and await self._has_any(queue, dead):  # noqa: ASYNC110 - nothing announces it
-                await asyncio.sleep(LETTERS_SECONDS)
-        return Prepared(end, [reason for reason, _ in reasons.most_common(REASONS_MAX)])
+                await asyncio.sleep(POLL_SECONDS)
+        return Prepared(end, [reason for reason, _ in reasons.most_common(REASONS_MAX)], is_held_up)
 
     async def forget_reasons(self, topic_id: bytes, number: int, kept: Collection[str]) -> None:
         """Remove the failure reasons that are not `kept` from the statistics of a partition's queues."""

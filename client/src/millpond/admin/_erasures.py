@@ -80,6 +80,7 @@ class ErasureAdmin:
                 the records. Readers no longer get the records, and the brokers finish by themselves.
             InvalidRequest: The topic belongs to another topic or to an app, or a partition of a queue or a
                 table has no leader.
+            NotEnoughReplicas: A partition accepts no writes, so the erase has not begun.
             UnknownTopic: The topic does not exist.
         """
         distinct = checked_keys(keys)
@@ -157,6 +158,10 @@ class ErasureAdmin:
                 break
             await asyncio.sleep(POLL_SECONDS)
         left = [*state.remaining, *(["the cluster finishes by itself"] if waiting else [])]
+        left += [
+            f"a transaction is open in {topic}-{partition}, so erase again once it has ended"
+            for topic, partition in dict.fromkeys(key for it in erasures for key in it.held_up)
+        ]
         if files := sorted({path for it in found for path in it.set_aside}):
             left.append(f"these files may hold the records, and others' only copies: {', '.join(files)}")
         if left:

@@ -227,6 +227,7 @@ class Admin:
             the records. Readers no longer get the records, and the brokers finish by themselves.
         InvalidRequest: The topic belongs to another topic or to an app, or a partition of a queue or a
             table has no leader.
+        NotEnoughReplicas: A partition accepts no writes, so the erase has not begun.
         UnknownTopic: The topic does not exist.
     """
     compact_topic = _as_blocking(asyncio_admin.Admin.compact_topic)

@@ -35,12 +35,14 @@ class EraseScheduledRequest(_message.Message):
     def __init__(self, topic_ids: _Optional[_Iterable[bytes]] = ..., partition: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., dry_run: bool = ...) -> None: ...
 
 class PreparedErasure(_message.Message):
-    __slots__ = ("end", "reasons")
+    __slots__ = ("end", "reasons", "is_held_up")
     END_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
+    IS_HELD_UP_FIELD_NUMBER: _ClassVar[int]
     end: int
     reasons: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, end: _Optional[int] = ..., reasons: _Optional[_Iterable[str]] = ...) -> None: ...
+    is_held_up: bool
+    def __init__(self, end: _Optional[int] = ..., reasons: _Optional[_Iterable[str]] = ..., is_held_up: bool = ...) -> None: ...
 
 class ForgetReasonsRequest(_message.Message):
     __slots__ = ("topic_id", "partition", "kept")

@@ -16,7 +16,7 @@ from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
 from millpond.v1 import erasures_pb2 as pb
 from millpond.wire.erasures import NO_END, digests_of
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import MillpondError, NotEnoughReplicas
 from millpond.wire.feature_levels import ERASURES_LEVEL
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
@@ -32,6 +32,8 @@ class Started(NamedTuple):
     topic: TopicView
     number: int
     scheduled: int = 0
+    held_up: tuple[TopicPartition, ...] = ()
+    """The partitions in which an open transaction has hidden messages from the purge."""
 
 
 async def count(
@@ -57,9 +59,9 @@ async def begin(
     """
     if table_ends is None:
         scheduled = await _cancel_scheduled(connection, topic, keys, deadline, dry_run=False)
-        topics = await _prepare(connection, topic, keys, deadline)
+        topics, held_up = await _prepare(connection, topic, keys, deadline)
     else:
-        scheduled, view = 0, await connection.topic(topic, deadline)
+        scheduled, held_up, view = 0, (), await connection.topic(topic, deadline)
         topics = {topic: [table_ends.get(it.partition, 0) for it in view.partitions]}
     views = [await connection.topic(name, deadline) for name in topics]
     salt = views[0].topic_id
@@ -67,13 +69,15 @@ async def begin(
     request = pb.BeginErasureRequest(topics=named, salt=salt, digests=digests_of(keys, salt))
     response = await connection.call_any(ERASURES, "Begin", request, deadline)
     await wait_for_all_leaders(connection, response.number, deadline)
-    return Started(views[0], response.number, scheduled)
+    return Started(views[0], response.number, scheduled, held_up)
 
 
 async def _prepare(
     connection: Connection, topic: str, keys: Sequence[bytes], deadline: Deadline
-) -> dict[str, list[int]]:
-    """Prepare a topic with its priorities, and then their dead letters. Return each partition's end."""
+) -> tuple[dict[str, list[int]], tuple[TopicPartition, ...]]:
+    """Prepare a topic with its priorities, and then their dead letters. Return each partition's end, and
+    `Started.held_up`.
+    """
 
     async def prepared(names: Iterable[str]) -> dict[TopicPartition, Any]:
         requests = _key_requests([connection.view.topics[name] for name in names], keys)
@@ -98,7 +102,7 @@ async def _prepare(
     forgotten = await _ask_leaders(connection, "ForgetReasons", forgetting, deadline, skips_offline=True)
     for key in forgetting.keys() - forgotten.keys():
         ends[key.topic][key.partition] = NO_END
-    return ends
+    return ends, tuple(key for key, answer in answers.items() if answer and answer.is_held_up)
 
 
 async def _cancel_scheduled(
@@ -145,6 +149,7 @@ async def _ask_leaders(
     topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
     retry = Retry(connection, deadline, topics=topics, attempt_s=attempt_s)
     answers: dict[TopicPartition, Any] = {}
+    patience = connection.deadline(None)
 
     async def ask(broker: int, group: Mapping[TopicPartition, Any]) -> Answers[Any]:
         for key, request in group.items():
@@ -156,6 +161,8 @@ async def _ask_leaders(
 
     while waiting := {key: request for key, request in requests.items() if is_open(key)}:
         _, error = await ask_each_leader(connection.view, waiting, ask)
+        if isinstance(error, NotEnoughReplicas) and connection.left_s(patience) <= 0:
+            raise error  # the erase's own timeout is meant for long searches
         if error is not None:
             await retry.pause(error)
     return answers
