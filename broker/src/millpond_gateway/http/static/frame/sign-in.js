@@ -11,12 +11,6 @@ const PROBLEM = "millpond-sign-in-problem"; // what the form says after a reload
 // Read when the page loads, so that a form that appears just before the reload cannot take it.
 let pendingProblem = takeStored(PROBLEM);
 
-function takeProblem() {
-  const problem = pendingProblem;
-  pendingProblem = null;
-  return problem;
-}
-
 export async function finishSignIn() {
   try {
     await returnFromProvider();
@@ -45,13 +39,14 @@ export function CopyToken({ me }) {
 }
 
 export function SignIn() {
-  const [refusal, setRefusal] = useState(() => takeProblem() ?? (hasCredential() ? "Your credentials are no longer valid." : null));
+  const [refusal, setRefusal] = useState(() => pendingProblem ?? (hasCredential() ? "Your credentials are no longer valid." : null));
   const offered = useData("/v1/sign-in", {}, { every: 0 });
   const providers = offered.data?.providers ?? [];
   const form = useRef();
   useLayoutEffect(() => form.current.elements.secret.focus(), []);
   async function onSubmit(event) {
     event.preventDefault();
+    pendingProblem = null; // until now, a form that appears again says it again
     const { user, secret } = event.target.elements;
     keepCredential(user.value.trim(), secret.value);
     try {
