@@ -373,6 +373,7 @@ def test_an_order_value_is_paused_shown_and_resumed(cli: Cli, shop, name):
 def test_jobs_are_erased_by_field_or_id(cli: Cli, shop, name):
     first, second, third = (shop[0].enqueue(a, 0).id for a in (1, 2, 3))
     erase = ("tasks", "erase", name, "--field", "a=1")  # it may print its progress on stderr
-    assert cli.run(*erase, "--dry-run").stdout.decode().splitlines()[:-1] == [first]
+    listed, _total, by_task = cli.run(*erase, "--dry-run").stdout.decode().splitlines()
+    assert (listed, by_task.split()[:2]) == (first, ["shop.add:", "1"])
     assert json.loads(cli.run(*erase, second, "-o", "json").stdout)["jobs"] == sorted([first, second])
     assert [job["id"] for job in cli.json("tasks", "list", name)] == [third]

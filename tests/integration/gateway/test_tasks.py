@@ -187,7 +187,7 @@ async def waiting_in(call, path, step):
 
     async def look():
         job = (await call("GET", path)).json
-        return job["step"] == step and job
+        return (job["state"], job["step"]) == ("scheduled", step) and job
 
     return await until(look)
 

@@ -76,7 +76,7 @@ async def test_a_transaction_is_not_committed_without_offsets_that_were_cancelle
     async with (
         asyncio.timeout(60),
         client.producer(transactional_id=millpond_topic) as producer,
-        client.consumer(millpond_topic, group=millpond_topic) as consumer,
+        client.consumer(millpond_topic, group=millpond_topic, commit="manual") as consumer,
         producer.transaction() as transaction,
     ):
         assert await consumer.poll(timeout=60)
