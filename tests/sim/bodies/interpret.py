@@ -99,7 +99,10 @@ class Interpreter:
     async def _send_before(self, node, view):
         """A branch sends only after an outcome, since a crash before the first step repeats a send."""
         method = (self.body.sends or {}).get(node.name)
-        if method is not None and view:
+        has_outcome = any(
+            not name.startswith(("attempt ", "timeout ")) for name in view
+        )  # those may be empty
+        if method is not None and has_outcome:
             await self.outside.send(node.name, method)
 
     def _name_of(self, node):
