@@ -18,9 +18,10 @@ from millpond.wire.erasures import KEYS_MAX, Erasing
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.replication.cleaner import Cleaner
+from millpond_broker.storage.segment import segment_path
 from tests.sim import erasures
 from tests.sim.cluster.process import DATA_DIR
-from tests.sim.cluster.script import play, state_of, within
+from tests.sim.cluster.script import play, replica, state_of, within
 
 ANN, BOB = b"secret-00001", b"secret-00002"
 
@@ -83,6 +84,16 @@ def test_a_dry_run_counts_and_a_repeated_erase_takes_the_later_records():
         assert await read(client) == [(1, BOB), (3, b"later")]
         assert (await client.admin.erase("events", keys=[b"ann"])).records == 1
         assert (await client.admin.erase("events", keys=[b"ann"])).rewritten_bytes == 0
+
+    play(story)
+
+
+def test_an_empty_log_whose_file_is_gone_holds_up_no_erase():
+    async def story(world, client):
+        await client.admin.create_topic("events", partitions=1)
+        await asyncio.sleep(5)
+        world.hosts[2].disk.unlink(segment_path(replica(world, 2, "events").log.directory, 0))
+        assert (await client.admin.erase("events", keys=[b"ann"], timeout=30)).remaining == ()
 
     play(story)
 

@@ -186,6 +186,8 @@ def _erase(
         return without_records(batch, erased) if erased and not job.is_dry else batch
 
     for info in job.segments:
+        if not info.size_bytes:  # its file may be gone, since nothing repairs a log that has lost no record
+            continue
         counts.clear()
         batches = partial(_read_batches, files, job, [info], pace)
         if job.is_dry:
