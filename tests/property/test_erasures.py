@@ -10,11 +10,18 @@ from msgspec import Raw
 
 from millpond._jobs.call import TaskCall, encode
 from millpond._jobs.status import Status
-from millpond.errors import ErasureIncomplete, InvalidConfig, InvalidRequest, NotEnoughReplicas, UnknownTopic
+from millpond.errors import (
+    BrokerNotReady,
+    ErasureIncomplete,
+    InvalidConfig,
+    InvalidRequest,
+    NotEnoughReplicas,
+    UnknownTopic,
+)
 from millpond.tasks._erasure import erase
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.backends.cluster import STATE_CONFIG, ClusterPort
-from millpond.wire.erasures import KEYS_MAX, Erasing
+from millpond.wire.erasures import KEYS_MAX
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.replication.cleaner import Cleaner
@@ -33,7 +40,6 @@ async def _nothing(*_given):
 BUGS = {
     "a broker confirms without a rewrite": ("on-disk", Cleaner, "erase", _nothing),
     "coordinators keep their past": ("on-disk", MachineHost, "trim_obsolete", lambda *_: 0),
-    "readers get what is still on disk": ("erased-read", Erasing, "filtered", lambda _, batch, _start: batch),
 }
 
 
@@ -94,6 +100,21 @@ def test_an_empty_log_whose_file_is_gone_holds_up_no_erase():
         await asyncio.sleep(5)
         world.hosts[2].disk.unlink(segment_path(replica(world, 2, "events").log.directory, 0))
         assert (await client.admin.erase("events", keys=[b"ann"], timeout=30)).remaining == ()
+
+    play(story)
+
+
+def test_nobody_gets_records_that_are_still_on_disk():
+    """Simulated rewrites take no time, so the random simulation does not reach this moment."""
+
+    async def story(world, client):
+        await fill(client)
+        with patch.object(Cleaner, "erase", side_effect=BrokerNotReady(reason="it is slow")):
+            with pytest.raises(ErasureIncomplete):
+                await client.admin.erase("events", keys=[b"ann"], timeout=5)
+            async with client.worker("events", group="late") as worker:
+                assert [it.value for it in await worker.poll(timeout=5)] == [BOB]
+            assert (holders(world), await read(client)) == ([1, 2, 3], [(1, BOB)])
 
     play(story)
 
