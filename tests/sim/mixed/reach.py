@@ -38,6 +38,17 @@ _REASONS: Final = {
         "command SetLeaving",
         "command ForgetBroker",
     ),
+    "the judges of these runs expect every record; the simulation `erasures` and its stories erase keys": (
+        "method ErasureService/Count",
+        "method ErasureService/CancelScheduled",
+        "method ErasureService/Prepare",
+        "method ErasureService/ForgetReasons",
+        "method ErasureService/Begin",
+        "method ErasureService/List",
+        "command BeginErasure",
+        "command RecordErasureTrims",
+        "command ConfirmErasure",
+    ),
     "schemas are checked in a child process; `tests/sim/cluster/schemas.py` has runs with a stand-in": (
         "method SchemaService/Register",
         "method SchemaService/Check",
