@@ -44,7 +44,6 @@ _REASONS: Final = {
         "method ErasureService/Prepare",
         "method ErasureService/ForgetReasons",
         "method ErasureService/Begin",
-        "method ErasureService/List",
         "command BeginErasure",
         "command RecordErasureTrims",
         "command ConfirmErasure",
