@@ -99,9 +99,8 @@ class Interpreter:
     async def _send_before(self, node, view):
         """A branch sends only after an outcome, since a crash before the first step repeats a send."""
         method = (self.body.sends or {}).get(node.name)
-        has_outcome = any(
-            not name.startswith(("attempt ", "timeout ")) for name in view
-        )  # those may be empty
+        # These blocks are in the view even if they have made no call.
+        has_outcome = any(not name.startswith(("attempt ", "timeout ")) for name in view)
         if method is not None and has_outcome:
             await self.outside.send(node.name, method)
 

@@ -46,7 +46,7 @@ export function SignIn() {
   useLayoutEffect(() => form.current.elements.secret.focus(), []);
   async function onSubmit(event) {
     event.preventDefault();
-    pendingProblem = null; // until now, a form that appears again says it again
+    pendingProblem = null; // kept until the user acts, since the form can be mounted twice
     const { user, secret } = event.target.elements;
     keepCredential(user.value.trim(), secret.value);
     try {
