@@ -33,7 +33,6 @@ from millpond_broker.replication.log_tasks import LogWork, ReplaceSegment
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import Log
-from millpond_broker.storage.replica import without_erased
 from millpond_broker.storage.salvage import read_after_damage, read_intact
 from millpond_broker.storage.segment_repair import SegmentRepair, Unrepairable
 from millpond_broker.system import Blocking, Clock
@@ -233,6 +232,8 @@ class SegmentRepairer:
         later: list[FetchedBatches] = []
         sources = self._sources(partition.key) if consent is None else consent.others
         for source in sources:
+            # An erasure that finishes during the request may still be in the response (rule E2).
+            erasing = self._erasing(partition.key)
             try:
                 fetched = await self._ask(source, ReplicaFetch(*partition.key, offset))
                 if consent is not None:
@@ -244,7 +245,7 @@ class SegmentRepairer:
             except MillpondError as error:
                 reasons.append(str(error))
                 continue
-            if await self._disk.run(partial(repair.fill, fetched)):
+            if await self._disk.run(partial(repair.fill, fetched, erasing)):
                 return
             if fetched.framed:
                 reasons.append(f"broker {source} has nothing that fits")
@@ -258,10 +259,7 @@ class SegmentRepairer:
         raise Unrepairable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
 
     async def _ask(self, source: int, asked: ReplicaFetch) -> FetchedBatches:
-        # An erasure that finishes during the request may still be in the response (rule E2).
-        erasing = self._erasing((asked.topic_id, asked.partition))
-        fetched = FetchedBatches.decode(await self._others.ask(source, asked))
-        return fetched._replace(framed=without_erased(fetched.framed, erasing, 0))
+        return FetchedBatches.decode(await self._others.ask(source, asked))
 
     async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
         """Answer a `ReplicaFetch`, whatever the role of this replica and the state of its log."""

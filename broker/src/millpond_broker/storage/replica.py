@@ -113,7 +113,7 @@ def beginning_at(framed: bytes, offset: int) -> bytes:
 
 
 def without_erased(framed: bytes, erasing: Erasing | None, log_start: int) -> bytes:
-    """Return framed batches of a push or a repair without their erased records. Raises as `parse_push`."""
+    """Return framed batches of a push without their erased records. Raises as `parse_push`."""
     if erasing is None or not framed:
         return framed
     pushed = parse_push(framed)

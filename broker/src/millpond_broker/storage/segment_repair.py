@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.records.batch import Batch
@@ -209,15 +210,15 @@ class SegmentRepair:
         if self._filled_bytes > hole.size_bytes:
             raise Unrepairable(f"the damage from offset {hole.first_offset} on has no certain end")
 
-    def fill(self, fetched: FetchedBatches) -> bool:
-        """Write the usable ones of the fetched batches, which start at the `wanted` offset. Return whether
-        there were any.
+    def fill(self, fetched: FetchedBatches, erasing: Erasing | None = None) -> bool:
+        """Write the usable ones of the fetched batches, which start at the `wanted` offset, without the
+        records that `erasing` covers. Return whether there were any.
         """
         assert self._hole is not None, "something is wanted"
         try:
             pushed = parse_push(fetched.framed)
             offered = [Batch(header, view) for header, view in zip(pushed.headers, pushed.views, strict=True)]
-            filling = self._damaged_log.filling(self._hole, self._offset, offered, fetched.marks)
+            filling = self._damaged_log.filling(self._hole, self._offset, offered, fetched.marks, erasing)
         except (CorruptBatch, UnsupportedFormat):
             return False
         if filling is None:

@@ -9,9 +9,11 @@ from random import Random
 
 import pytest
 
+from millpond.wire.erasures import Covered, Erasing, digests_of
 from millpond.wire.errors import CorruptBatch
-from millpond.wire.records.batch import Producer, decode_batch, encode_batch
+from millpond.wire.records.batch import Batch, Producer, decode_batch, encode_batch, seal
 from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import HEADER_BYTES
 from millpond_broker.core.storage.compaction import batch_without_records
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.segment_repair import CompactionMarks, DamagedLog, Filling, Hole
@@ -328,13 +330,36 @@ def test_a_source_that_is_behind_fills_a_hole_after_which_no_tombstone_has_gone(
     ],
 )
 def test_a_gap_of_a_source_that_is_compacted_otherwise_fills_a_hole(source, first_offset, filled_to) -> None:
+    log = compacted_log(CompactionMarks(47, 47) if source.cleaned_to < 47 else CompactionMarks(20, 0))
+    filling = log.filling(Hole(0, 36, 2120), 29, [placed(batch(b"old"), first_offset)], source)
+    assert filling == (filled_to and Filling([], filled_to))
+
+
+def placed(sent: Batch, offset: int) -> Batch:
+    return seal(sent.header._replace(base_offset=offset, leader_epoch=EPOCH), sent.data[HEADER_BYTES:])
+
+
+def compacted_log(marks: CompactionMarks) -> DamagedLog:
     epochs = LeaderEpochs()
     epochs.begin(EPOCH, 0)
-    own = CompactionMarks(47, 47) if source.cleaned_to < 47 else CompactionMarks(20, 0)
-    log = DamagedLog(log_start=0, epochs=epochs, marks=own, may_have_gaps=True)
-    offered = [batch_without_records(first_offset, 40, EPOCH)]
-    filling = log.filling(Hole(0, 36, 2120), 29, offered, source)
-    assert filling == (filled_to and Filling([], filled_to))
+    return DamagedLog(log_start=0, epochs=epochs, marks=marks, may_have_gaps=True)
+
+
+def test_empty_batches_of_a_source_that_is_not_compacted_fill_a_hole() -> None:
+    empty = batch_without_records(0, 4, EPOCH)
+    offered = [empty, placed(batch(b"old"), 4)]
+    filling = compacted_log(CompactionMarks(9, 9)).filling(Hole(0, 5, 300), 0, offered, CompactionMarks())
+    assert filling == Filling([empty], 4)
+
+
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_the_lost_batch_fits_during_an_erasure_and_loses_the_erased_records(*, is_rewritten: bool) -> None:
+    whole = placed(encode_batch([b"a", b"b"], 1000, keys=[b"ann", b"bob"]), 5)
+    erasing = Erasing((Covered(1, b"salt", digests_of([b"ann"], b"salt"), 9, EPOCH),))
+    lost = (erasing.filtered(whole, 0) if is_rewritten else whole).header
+    hole = Hole(5, 7, FRAME_BYTES + lost.size_bytes, checksums=frozenset({lost.crc}))
+    filling = compacted_log(CompactionMarks(0, 9)).filling(hole, 5, [whole], CompactionMarks(0, 9), erasing)
+    assert [list(decode_batch(it).keys) for it in filling.batches] == [[b"bob"]]
 
 
 def test_an_aborted_batch_that_is_fetched_after_its_abort_was_forgotten_stays_aborted(monkeypatch) -> None:

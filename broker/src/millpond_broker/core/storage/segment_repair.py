@@ -18,9 +18,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from millpond.wire.erasures import Erasing
 from millpond.wire.records.batch import Batch
 from millpond.wire.records.compacted import marked_as_lost
 from millpond.wire.records.frame import FRAME_BYTES
+from millpond.wire.records.header import Attributes
 from millpond_broker.core.storage.compaction import SPAN_MAX, batch_without_records, part_of
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -108,19 +110,27 @@ class DamagedLog:
         return Filling([marked_as_lost(batch_without_records(offset, end, epoch))], end)
 
     def filling(
-        self, hole: Hole, offset: int, offered: Sequence[Batch], marks: CompactionMarks
+        self,
+        hole: Hole,
+        offset: int,
+        offered: Sequence[Batch],
+        marks: CompactionMarks,
+        erasing: Erasing | None = None,
     ) -> Filling | None:
         """Return what `offered` adds to a hole that is filled up to `offset`; None if it does not fit.
         `offered` begins with the source's first batch that ends after `offset` and after the log start.
+        The result lacks the records that `erasing` covers (rule E2).
 
-        Raises CorruptBatch and UnsupportedFormat if a batch has to be divided, and cannot be decoded.
+        Raises CorruptBatch and UnsupportedFormat if a batch has to be changed, and cannot be decoded.
         """
         if not offered:
             return None
         is_alike = self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, offered[0])
+        if erasing is not None:
+            offered = [erasing.filtered(batch, 0) for batch in offered]
+            is_alike |= _is_the_lost_batch(hole, offered[0])  # this log may have been rewritten already
         if not (is_alike or self._can_compact_again(hole, marks)):
-            # Take only the gap before the source's first batch, which has no record that could come back.
-            hole = hole._replace(next_offset=min(hole.next_offset, offered[0].header.base_offset))
+            hole = hole._replace(next_offset=min(hole.next_offset, _harmless_until(offered)))
             if hole.next_offset <= max(offset, self.log_start) or self._lacks_deletions(hole, marks):
                 return None
             is_alike = True
@@ -185,6 +195,14 @@ class DamagedLog:
         if not has_all_deletions_after_hole or source.cleaned_to > own.cleaned_to:
             return False
         return not self._lacks_deletions(hole, source)
+
+
+def _harmless_until(offered: Sequence[Batch]) -> int:
+    """Return where the first batch begins that could bring back a record, or open a transaction again."""
+    for header, _ in offered:
+        if header.record_count or header.attributes & (Attributes.TRANSACTIONAL | Attributes.CONTROL):
+            return header.base_offset
+    return offered[-1].header.next_offset
 
 
 def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
