@@ -15,6 +15,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from enum import Enum
 from keyword import iskeyword
 from typing import Any, Final
@@ -30,6 +31,7 @@ _SCALARS: Final = {
     # False for NaN and infinity, and where the two libraries spell an exponent differently: 1e16 or 1e+16.
     "float": "type(x) is float and x < 1e16 and x > -1e16",
     "uuid": "type(x).__name__ == 'UUID' and type(x).__module__ == 'uuid'",
+    "decimal": "type(x) is Decimal and x.is_finite()",
     "date": "type(x) is date",
     "datetime": "type(x) is datetime and x.tzinfo in (None, UTC)",
 }
@@ -75,7 +77,7 @@ class PlainTests:
 
     def __init__(self, schema_of: Callable[[type], Any]) -> None:
         self._schema_of = schema_of
-        self._globals: dict[str, Any] = {"UTC": UTC, "date": date, "datetime": datetime}
+        self._globals: dict[str, Any] = {"UTC": UTC, "date": date, "datetime": datetime, "Decimal": Decimal}
         self._bodies: dict[str, list[str]] = {}
         """The statements behind the condition of each class. Loops inline them, to save a call per item."""
         self._definitions: dict[str, Any] = {}
@@ -257,6 +259,7 @@ def _bounded(condition: str, constraints: Mapping[str, Any]) -> str:
     for name, bound in constraints.items():
         is_exact_number = type(bound) in (int, float) and abs(bound) < _EXACT_FLOAT_MAX
         is_comparable = condition.startswith((_SCALARS["int"], _SCALARS["float"])) or name.endswith("_length")
+        is_comparable |= condition.startswith(_SCALARS["decimal"]) and type(bound) is int
         if not (name in _BOUNDS and is_exact_number and is_comparable):
             return _NEVER
         condition += f" and {_BOUNDS[name]} {bound!r}"

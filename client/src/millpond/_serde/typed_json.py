@@ -204,12 +204,16 @@ class Json(Generic[T]):
             InvalidRecord: The value does not match the annotation, or is rejected as above. The error names
                 the field, and shows what was sent and what would arrive.
         """
+        return self._encode_plain(value) or self._round_trip(value, ctx)[0]
+
+    def _encode_plain(self, value: T) -> bytes | None:
+        """Return the JSON of a value that a reader is certain to get back, or else None."""
         try:
             if (plain := self._as_plain(value)) is not None:
                 return self._dump_plain(plain)
         except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
             pass  # such as a missing field or a lone surrogate, which the round trip reports
-        return self._round_trip(value, ctx)[0]
+        return None
 
     @cached_property
     def _as_plain(self) -> Callable[[Any], object]:

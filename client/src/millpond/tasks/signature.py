@@ -163,30 +163,27 @@ class Signature:
         except (Unstorable, LookupError) as error:  # a class or an app is missing
             raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 
-    def check_fields(self, arguments: bytes) -> None:
-        """Raise InvalidArguments if an argument has a field that its annotation lacks, which workers
-        reject.
-        """
-        if not self._is_strict:
-            return
-        if b":{" not in arguments and b":[" not in arguments:  # only scalars, which have no fields
-            return
-        for name, raw in _decode_object(arguments).items():
-            try:
-                if name not in self._untyped and (data := bytes(raw)).startswith((b"{", b"[")):
-                    decode_strictly(self._converters[name], data)
-            except ValueError as error:
-                reason = (
-                    f'{error}; annotate it with its type, or set unknown_fields="ignore" to drop such fields'
-                )
-                raise InvalidArguments(task=self._task, argument=name, reason=reason) from None
+    def _check_fields(self, name: str, data: bytes) -> None:
+        """Raise InvalidArguments if an argument has a field that its annotation lacks."""
+        try:
+            decode_strictly(self._converters[name], data)
+        except ValueError as error:
+            reason = f'{error}; annotate it with its type, or set unknown_fields="ignore" to drop such fields'
+            raise InvalidArguments(task=self._task, argument=name, reason=reason) from None
 
     def _encode_one(self, name: str, value: Any) -> tuple[bytes, Shape | None]:
         converter = self._converters[name]
         try:
             if type(value) in _EXACT and (type(value) is self._hints[name] or name in self._untyped):
                 return converter.encode(value), None
-            data, shape = sent_value(value, converter)
+            data, shape, is_intact = sent_value(value, converter)
+            if (
+                self._is_strict
+                and not is_intact
+                and name not in self._untyped
+                and data.startswith((b"{", b"["))
+            ):
+                self._check_fields(name, data)
             if shape is None or shape.copy is None:
                 return self._normalized(name, value, data), None if isinstance(value, _SETS) else shape
         except (InvalidRecord, Unstorable, TypeError, RecursionError) as error:

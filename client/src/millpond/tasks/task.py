@@ -444,7 +444,6 @@ class Bound(Generic[P, R]):
         if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
             call = structs.replace(call, is_follow_up=True)
         task.slot_of(call)  # arguments that do not fit a limit's template raise here, and not in the worker
-        task.signature.check_fields(arguments)
         return call
 
     def _submit(self, call: TaskCall, noted: Once) -> Work[Enqueued]:

@@ -8,6 +8,7 @@ import enum
 import math
 import random
 from datetime import UTC, date, datetime
+from decimal import Decimal
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -66,6 +67,10 @@ LEAVES: list[tuple[Any, list[Any]]] = [
     (str, ["", "Köln", '"\\\n\x00\x7f\u2028', "\ud800"]),
     (bool, [True]),
     (UUID, [UUID(int=1)]),
+    (Decimal, [Decimal(it) for it in ("19.90", "-0", "1E+3", "1E-30", "1" * 40, "NaN", "sNaN", "-Inf")]),
+    (Annotated[Decimal, Field(gt=0, le=2)], [Decimal(it) for it in ("0.00", "1E-40", "2.0", "2.01")]),
+    (Annotated[Decimal, Field(le=0.1)], [Decimal("0.1"), Decimal(0.1)]),  # noqa: RUF032 - the float's digits
+    (Annotated[Decimal, Field(decimal_places=1)], [Decimal("0.1"), Decimal("0.12")]),
     (date, [date.min, datetime.max.replace(tzinfo=UTC)]),
     (datetime, [datetime.min.replace(tzinfo=UTC), datetime.fromisoformat("2026-01-01")]),
     (datetime, [datetime(2026, 1, 1, microsecond=120_000, tzinfo=UTC)]),

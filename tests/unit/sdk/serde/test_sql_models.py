@@ -75,7 +75,7 @@ def test_a_row_that_was_read_can_be_inserted_but_an_expired_one_cannot_be_sent()
 
 def test_arguments_and_step_results_keep_their_types():
     sent, converter = Loan(id=1, ends=VALUES[0], rate=VALUES[1]), converter_of(Loan)
-    data, shape = sent_value(sent, converter)
+    data, shape, _ = sent_value(sent, converter)
     assert received_value(converter.decode(data), shape, converter, is_strict=True) == sent
     stored = stored_value(sent)
     assert restored_value(Raw(stored.value), decode_shape(stored.shape)) == sent

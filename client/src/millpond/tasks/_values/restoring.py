@@ -39,6 +39,7 @@ from millpond.tasks._values.classes import (
 )
 from millpond.tasks._values.frames import FRAME, frame_from
 from millpond.tasks._values.handles import restored_handle
+from millpond.tasks._values.intact import forget_unset
 from millpond.tasks._values.shape import NUMPY, Shape
 
 _COLLECTIONS: Final = ("tuple", "set", "frozenset")
@@ -65,7 +66,9 @@ def restored_value(
 
 def own_value(read: Any, shape: Shape | None, *, is_strict: bool = False, app: object = None) -> Any:
     """Apply the shape of a value that a task or a step has returned. It may name any imported class."""
-    return read if shape is None else _Reader(is_strict=is_strict, app=app).restored(_Place(read), shape)
+    if shape is None or forget_unset(read, shape):
+        return read
+    return _Reader(is_strict=is_strict, app=app).restored(_Place(read), shape)
 
 
 def received_value(
@@ -82,7 +85,7 @@ def received_value(
     Unstorable instead, unless the annotation leaves nothing open and so converts every part. With
     `keeps_tuples`, such an open annotation also allows a tuple for a list.
     """
-    if shape is None:
+    if shape is None or forget_unset(read, shape):
         return read
     reader = _Reader(converter, is_strict=is_strict, allows_standard_types=annotation_of(converter) is Any)
     reader.keeps_tuples = keeps_tuples

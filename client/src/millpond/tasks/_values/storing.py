@@ -49,6 +49,7 @@ from millpond.tasks._values.classes import (
     type_name,
 )
 from millpond.tasks._values.frames import FRAME, check_parts, frame_parts, is_frame
+from millpond.tasks._values.intact import NotIntact, shape_of_intact
 from millpond.tasks._values.restoring import arrives_as, converted, own_value, received_value, restored_value
 from millpond.tasks._values.shape import NUMPY, Shape, StoredValue, type_names
 from millpond.wire.errors import InvalidRecord
@@ -57,6 +58,7 @@ from millpond.wire.time_subclasses import plain_time
 _HOOKS: Final = ("__pydantic_validator__", "__post_init__", "__attrs_attrs__")
 """A class with one of these attributes may change its fields when it is read."""
 _SAME: Final = Shape()
+_UNKNOWN: Final = Shape(lost="it has not been compared")
 TOO_LARGE: Final = "it is too large to be sent with its type information; send less, or raise value_bytes_max"
 _SETS: Final = frozenset(("set", "frozenset"))
 _ERRORS: Final = (TypeError, ValueError, ArithmeticError, RecursionError, InvalidRecord)
@@ -75,15 +77,37 @@ def stored_value(
         except Unstorable:
             return _stored_by_pydantic(value, converter)
     if converter is not None:
-        with suppress(InvalidRecord, Unstorable):
-            data, read, _ = converter._round_trip(value)  # noqa: SLF001 - not for users
-            comparison = _Comparison(is_open=has_part(converter, OPEN), keeps_types=True)
-            encoded = encode(comparison.shape_of(value, read))
+        with suppress(Unstorable, *_ERRORS):
+            data, read, _, shape = _written(value, converter, keeps_floats=False)
+            if shape is _UNKNOWN:
+                shape = _Comparison(is_open=has_part(converter, OPEN), keeps_types=True).shape_of(value, read)
+            encoded = encode(shape)
             if len(data) + len(encoded) <= bytes_max:
                 return StoredValue(Raw(data), Raw(encoded))
         return _stored_without_annotation(value)
     plain, shape = copy_of(value)
     return StoredValue(plain, Raw(encode(shape)))
+
+
+def _written(
+    value: object, converter: Json[Any], *, keeps_floats: bool
+) -> tuple[bytes, Any, bool, Shape | None]:
+    """Return the JSON of a value, what is read from it, whether that equals the value, and the shape. That is
+    `_UNKNOWN` unless the value is intact. Raises InvalidRecord.
+    """
+    if data := converter._encode_plain(value):  # noqa: SLF001 - not for users
+        return data, value, True, shape_of_intact(value, value) if has_part(converter, OPEN) else None
+    data, read, is_equal = converter._round_trip(value, keeps_floats=keeps_floats)  # noqa: SLF001 - as above
+    if is_equal and (type(read) is type(value) in SCALARS or _is_same_json(value, read)):
+        return data, read, True, None
+    return data, read, is_equal, _shape_if_intact(value, read)
+
+
+def _shape_if_intact(sent: object, read: object) -> Shape | None:
+    try:
+        return shape_of_intact(sent, read)
+    except (NotIntact, *_ERRORS):
+        return _UNKNOWN
 
 
 def _stored_without_annotation(value: object) -> StoredValue:
@@ -120,14 +144,17 @@ def lost_value(value: object, reason: str) -> Shape:
 
 def sent_value(
     value: object, converter: Json[Any], *, keeps_enums: bool = False
-) -> tuple[bytes, Shape | None]:
-    """Return the JSON and the shape of an argument. Raises InvalidRecord for one that does not fit its
-    annotation, and Unstorable for one that would not arrive as it is.
+) -> tuple[bytes, Shape | None, bool]:
+    """Return the JSON and the shape of an argument, and whether it is intact. Raises InvalidRecord for one that
+    does not fit its annotation, and Unstorable for one that would not arrive as it is.
     """
     is_open = has_part(converter, OPEN)
-    data, read, is_equal = converter._round_trip(value, keeps_floats=is_open)  # noqa: SLF001 - not for users
-    if is_equal and _has_same_types(value, read, converter):
-        return data, None
+    data, read, is_equal, shape = _written(value, converter, keeps_floats=is_open)
+    if shape is not _UNKNOWN:
+        return data, shape, True
+    converts_all = type(read) in SCALARS or not has_part(converter, BEYOND_EQUALITY)
+    if is_equal and converts_all and not is_plain_json(converter):
+        return data, None, False
     comparison = _Comparison(is_open=is_open, keeps_types=False, keeps_enums=keeps_enums)
     try:
         shape = comparison.shape_of(value, read)
@@ -135,26 +162,15 @@ def sent_value(
         if comparison.may_be_rejected or (names - {"tuple"} and annotation_of(converter) is not Any):
             received_value(converter.decode(data), shape, converter, is_strict=True)
         if shape is None or is_equal or names <= {"tuple"}:
-            return data, shape
+            return data, shape, False
         if is_plain_json(converter):
             shape = Shape(copy=(Raw(data), shape), is_repeated=names.isdisjoint(_SETS))
         else:
             shape = _with_copies(converter.decode(data), shape)
         # A unique key and a digest must not depend on the order of hashes.
-        return data if names.isdisjoint(_SETS) else with_sorted_sets(value, data), shape
+        return data if names.isdisjoint(_SETS) else with_sorted_sets(value, data), shape, False
     except Exception as error:  # the validators of the program's models may raise anything
         raise Unstorable(f"{error!s:.400}") from None
-
-
-def _has_same_types(value: Any, read: Any, converter: Json[Any]) -> bool:
-    """Whether a value that equals what was read certainly needs no shape."""
-    if not is_plain_json(converter):
-        return type(read) in SCALARS or not has_part(converter, BEYOND_EQUALITY)
-    try:
-        # The fastest search for other types than the built-in ones, such as a Counter or an array.
-        return marshal.dumps(value, 2) == marshal.dumps(read, 2)
-    except ValueError:
-        return False
 
 
 def _with_copies(read: Any, shape: Shape) -> Shape:
@@ -192,7 +208,7 @@ def returned_value(value: object, converter: Json[Any], bytes_max: int) -> tuple
     """
     reason = TOO_LARGE
     try:
-        data, shape = sent_value(value, converter, keeps_enums=True)
+        data, shape, _ = sent_value(value, converter, keeps_enums=True)
         encoded = shape_beside(data, shape, bytes_max)
     except InvalidRecord:
         if (own := _with_handles_or_frames(value, converter)) is None:
@@ -304,6 +320,8 @@ class _Comparison:
                 raise Unstorable(f"only Pydantic can read a {kind.__name__}, and it needs an annotation")
             else:
                 read = converted(read, kind)
+                if has_fields(kind) and (intact := _shape_if_intact(sent, read)) is not _UNKNOWN:
+                    return replace(intact or _SAME, type=name)
         elif type(sent) is not type(read) and is_described_by_class(type(read)):
             self._converted_models += 1
             if isinstance(sent, type(read)) or is_other_model(sent, read):
