@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 from millpond._core.worker.messages import safe_text
@@ -481,9 +482,7 @@ class Current(StepCalls):
         return StepCall(self, stepper, self._task_branch(stepper), name, kind)
 
     def _task_branch(self, stepper: Stepper) -> Branch:
-        from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
-
-        return TaskBranch(self, stepper, self._app._step_hooks)  # noqa: SLF001 - not for users
+        return _task_branch_class()(self, stepper, self._app._step_hooks)  # noqa: SLF001 - not for users
 
     @property
     def step_name(self) -> str | None:
@@ -839,3 +838,10 @@ def current() -> Current:
     if job is None:
         raise InvalidRequest(reason="current() is only known in a job; this function was called directly")
     return job
+
+
+@cache
+def _task_branch_class() -> Callable[..., Branch]:
+    from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
+
+    return TaskBranch

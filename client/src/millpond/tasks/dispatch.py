@@ -61,6 +61,7 @@ from millpond.tasks._working.metrics import Metrics
 from millpond.tasks._working.overruns import Overruns
 from millpond.tasks._working.spans import in_span, trace_of
 from millpond.tasks._working.stopping import Stopping
+from millpond.tasks._working.time_limits import TimeLimits
 from millpond.tasks._working.unreported import Unreported
 from millpond.tasks.app import App
 from millpond.tasks.context import Current
@@ -132,6 +133,7 @@ class Dispatch:
         """
         self._app = app
         self.overruns = Overruns(grace_s)
+        self._time_limits = TimeLimits()
         self.handled = 0
         """How many jobs with an order have left their handlers."""
         self.held_back: Container[str] = ()
@@ -435,7 +437,7 @@ class Dispatch:
             if not task.is_async:
                 fast = FastJob(message, admission) if is_alone else None
                 return await self._threads.call((task, job, call, fast), time_limit=limit_s)
-            async with asyncio.timeout(limit_s):
+            with self._time_limits.of(limit_s):
                 outcome = await self._run_on_loop(task, job)
             error_type, _, _ = outcome.error
             if not error_type:
@@ -503,7 +505,7 @@ class Dispatch:
             if task.settings.is_in_process:
                 outcome = await self._run_call_in_pool(task, call)
             elif task.is_async:
-                async with asyncio.timeout(limit_s):
+                with self._time_limits.of(limit_s):
                     outcome = await self._run_on_loop(task, call)
             else:
                 outcome = await self._threads.call((task, call, call.message, None), time_limit=limit_s)

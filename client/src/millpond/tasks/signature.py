@@ -82,6 +82,7 @@ class Signature:
         if returned in (typing.NoReturn, typing.Never):
             returned = None
         self._result = self._converter("the result", returned)
+        self._takes_none = returned in (None, type(None), Any)
         self.parameters = tuple(map(self._described, self._signature.parameters.values()))
         self._required = frozenset(parameter.name for parameter in self.parameters if parameter.is_required)
         kinds = {parameter.kind for parameter in self._signature.parameters.values()}
@@ -149,6 +150,8 @@ class Signature:
 
     def encode_result(self, result: object) -> tuple[bytes, Raw]:
         """Return the JSON of a result, and its shape. Raises InvalidRecord."""
+        if result is None and self._takes_none:
+            return b"null", NULL
         if result is None or type(result) in _EXACT:
             return self._result.encode(result), NULL
         return returned_value(result, self._result, self._bytes_max)

@@ -276,7 +276,8 @@ class StepCall:
             if check is not None:
                 check()
             try:
-                await self._pass_removed_calls(known)
+                if stepper.path.has_removals:
+                    await self._pass_removed_calls(known)
                 await branch.repeat_timeouts(self.name)
                 outcome = None
                 if known is not None and _is_repeated(known):
@@ -398,7 +399,7 @@ class StepCall:
                 stepper.order.insertions.add(self.name)
             else:
                 await branch.settle_timeouts()
-            if self.name not in self._rules.history.steps and not is_added:
+            if not (stepper.path.is_past_stored or is_added or self.name in self._rules.history.steps):
                 await self._keep_to_path()
             await self.go_on_from(caught)
             return await anew(waiting)

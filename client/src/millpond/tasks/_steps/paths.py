@@ -119,6 +119,10 @@ class Path:
     def _has_additions(self) -> bool:
         return any("" in names for names in list(self._former.values()))
 
+    @property
+    def has_removals(self) -> bool:
+        return bool(self._removed)
+
     def _is_removed(self, name: str) -> bool:
         return not self._removed.isdisjoint(self._declared_as(name))
 
@@ -162,6 +166,11 @@ class Path:
         if outcome.turn and not self.is_added(outcome.name):
             self.latest_turn = outcome.turn
             _position.set((self._mark, item, outcome.turn))
+
+    @property
+    def is_past_stored(self) -> bool:
+        """Whether the pass is known to have reached all stored calls, so that no new call can skip one."""
+        return self._unreached is not None and not self._unreached.get(None)
 
     def skipped(self, position: int) -> Entry | None:
         """Return an unreached call that was first made after the turn `position`."""

@@ -558,8 +558,6 @@ class Stepper:
         """Return a work that runs a rule under the pass's lock, and again after each retriable error."""
 
         async def retrying(jobs: Jobs) -> Any:
-            import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
-
             until_ms = jobs.port.now_ms() + OUTAGE_MS
             while True:
                 try:
@@ -572,6 +570,8 @@ class Stepper:
                     is_in_vain = self.environment.is_cancelled() or jobs.port.now_ms() >= until_ms
                     if is_in_vain or not error.retriable:
                         raise
+                import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
+
                 await asyncio.sleep(AGAIN_SECONDS)
 
         return retrying

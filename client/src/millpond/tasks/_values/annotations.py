@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Mapping
 from fractions import Fraction
 from functools import lru_cache, partial
 from pathlib import PurePath
-from types import FunctionType, SimpleNamespace
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final, get_args, get_origin
+from weakref import WeakKeyDictionary
 
 import msgspec
 import msgspec.inspect
@@ -25,6 +26,8 @@ OPEN: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType)
 """The parts of an annotation that may leave types open, as in `dict[str, Any]` or in a Pydantic model."""
 BEYOND_EQUALITY: Final = (msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
 """The parts of an annotation whose equal values may differ: in the fields that are set, or in their zones."""
+_result_converters: Final = WeakKeyDictionary[Callable[..., Any], Json[Any]]()
+"""Resolving an annotation that is a string would otherwise be a large part of each step's cost."""
 
 
 @lru_cache(maxsize=1000)
@@ -50,11 +53,18 @@ def converter_for(value: object) -> Json[Any]:
 
 def result_converter(function: Callable[..., Any]) -> Json[Any] | None:
     """Return the converter for a function's return annotation. None: there is none that JSON can follow."""
+    plain = function.__func__ if type(function) is MethodType else function
+    is_function = type(plain) is FunctionType
+    if is_function and (converter := _result_converters.get(plain)):
+        return converter
     try:
         annotation = _return_annotation(function)
-        return None if annotation in (Any, object) else converter_of(annotation)
+        converter = None if annotation in (Any, object) else converter_of(annotation)
     except (TypeError, NameError):
         return None
+    if is_function and converter:
+        _result_converters[plain] = converter
+    return converter
 
 
 def _return_annotation(function: Callable[..., Any]) -> Any:

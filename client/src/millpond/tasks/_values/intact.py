@@ -1,7 +1,8 @@
 """Finds and applies the shape of a value that JSON leaves intact, which most values are.
 
-A value is *intact* if each of its parts is read as an equal part of the same class. Then JSON loses only the
-names of time zones, and which fields of a Pydantic model are set. `storing` and `restoring` handle all other values.
+A value is *intact* if each of its parts is read as an equal part of the same class. Then JSON loses only
+the names of time zones, and which fields of a Pydantic model are set. `storing` and `restoring` handle all
+other values.
 """
 
 from __future__ import annotations
@@ -76,9 +77,9 @@ def _of_parts(labels: Iterable[object], sent: Iterable[Any], read: Iterable[Any]
     parts = {}
     for label, one, other in zip(labels, sent, read, strict=False):
         kind = type(one)
-        if not (kind in _LEAVES and (one is other or (kind is type(other) and one == other))):
-            if shape := shape_of_intact(one, other):
-                parts[str(label)] = shape
+        is_same_leaf = kind in _LEAVES and (one is other or (kind is type(other) and one == other))
+        if not is_same_leaf and (shape := shape_of_intact(one, other)):
+            parts[str(label)] = shape
     return parts
 
 

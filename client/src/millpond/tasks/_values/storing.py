@@ -145,8 +145,8 @@ def lost_value(value: object, reason: str) -> Shape:
 def sent_value(
     value: object, converter: Json[Any], *, keeps_enums: bool = False
 ) -> tuple[bytes, Shape | None, bool]:
-    """Return the JSON and the shape of an argument, and whether it is intact. Raises InvalidRecord for one that
-    does not fit its annotation, and Unstorable for one that would not arrive as it is.
+    """Return the JSON and the shape of an argument, and whether it is intact. Raises InvalidRecord for one
+    that does not fit its annotation, and Unstorable for one that would not arrive as it is.
     """
     is_open = has_part(converter, OPEN)
     data, read, is_equal, shape = _written(value, converter, keeps_floats=is_open)
@@ -316,10 +316,8 @@ class _Comparison:
                 return Shape(name)
             if kind in (tuple, set, frozenset):
                 sent = list(sent)
-            elif self._keeps_types and not is_from_plain(kind) and needs_pydantic(converter_of(kind)):
-                raise Unstorable(f"only Pydantic can read a {kind.__name__}, and it needs an annotation")
             else:
-                read = converted(read, kind)
+                read = self._converted(read, kind)
                 if has_fields(kind) and (intact := _shape_if_intact(sent, read)) is not _UNKNOWN:
                     return replace(intact or _SAME, type=name)
         elif type(sent) is not type(read) and is_described_by_class(type(read)):
@@ -342,6 +340,11 @@ class _Comparison:
         if differs:
             return replace(shape, differs=differs)
         return None if shape == _SAME else shape
+
+    def _converted(self, read: Any, kind: type) -> Any:
+        if self._keeps_types and not is_from_plain(kind) and needs_pydantic(converter_of(kind)):
+            raise Unstorable(f"only Pydantic can read a {kind.__name__}, and it needs an annotation")
+        return converted(read, kind)
 
     def _of_numpy(self, sent: Any, read: Any) -> Shape | None:
         """Return the shape of an array or a number, unless the annotation has converted it."""
