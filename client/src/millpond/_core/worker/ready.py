@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import repeat
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from millpond._core.consumer.record_batch import RecordBatch
@@ -98,11 +99,11 @@ class Ready:
             # A message's own time to live is in a header.
             self.may_expire = part.ttl_ms > 0 or part.batch.has_headers
 
-    def append(self, message: Message[Any, Any]) -> None:
-        """Add a message of an ordered partition. It overtakes those in parts, which are unordered."""
-        self.may_expire = self.may_expire or message.expires_at is not None
-        self.made.append(message)
-        self._count_in(1, lease_of(message))
+    def extend(self, messages: list[Message[Any, Any]], lease: Lease) -> None:
+        """Add messages of one lease in an ordered partition. They overtake the unordered ones in parts."""
+        self.may_expire = self.may_expire or {*map(attrgetter("expires_at"), messages)} != {None}
+        self.made += messages
+        self._count_in(len(messages), lease)
 
     def fill(self) -> None:
         """Create the next messages from the first part. There must be a part."""

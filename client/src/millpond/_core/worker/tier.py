@@ -19,6 +19,8 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
@@ -694,11 +696,11 @@ class Tier:
         if partition.earlier and any(lease.left for lease in partition.earlier):
             return
         partition.earlier = ()
-        for message in partition.order.begin():
-            if lease_of(message).is_suspect:
-                self.suspects.append(message)
+        for lease, messages in groupby(partition.order.begin(), attrgetter("lease")):
+            if lease.is_suspect:
+                self.suspects += messages
             else:
-                self.ready.append(message)
+                self.ready.extend([*messages], lease)
         self._record_arrival_time(now)
 
     def _record_arrival_time(self, now: float) -> None:

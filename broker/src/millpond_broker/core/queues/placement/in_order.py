@@ -306,9 +306,12 @@ class InOrder(Deferring):
         if end <= start:
             return 0
         for offset in range(start, end):
-            self._lines.add(offset, key, size_bytes)
+            line = self._lines.add(offset, key, size_bytes)
             self._admitted.add(offset)
-        self._by_key.offer(self._lines.by_key[key])
+        if line.offered + end - start == len(
+            line.free
+        ):  # otherwise an earlier record still waits for its offer
+            self._by_key.offer(line)
         return end - start
 
     def _has_enough_keys(self) -> bool:
@@ -320,7 +323,7 @@ class InOrder(Deferring):
     def _room_of(self, key: int, size_bytes: int) -> int:
         """Return how many more records of this size a key may open."""
         line = self._lines.by_key.get(key)
-        by_pace = self._pace.open_max(key) - (0 if line is None else len(line))
+        by_pace = self._pace.open_max(key) - (0 if line is None else len(line.busy) + len(line.free))
         return max(0, min(by_pace, self._lines.room(line, size_bytes)))
 
     # --- waking ---------------------------------------------------------------------------------------
