@@ -42,6 +42,7 @@ from millpond.wire.errors import (
     UnknownPartition,
     caused,
 )
+from millpond.wire.partitioner import hasher_of
 from millpond.wire.records.header import RECORDS_MAX
 from millpond.wire.records.record import NO_HEADERS, Headers, headers_of
 
@@ -520,7 +521,7 @@ class TopicIntake:
     def __init__(self, accumulator: Accumulator, view: TopicView) -> None:
         self.accumulator = accumulator
         self.view = view
-        self.place_key = view.key_placer
+        self.hash_key = hasher_of(view.key_placer)
         self._can_move = False
         """Whether the topic has several partitions, so that a batch can move to another."""
         self.hot: PendingBatch | None = None
@@ -556,7 +557,7 @@ class TopicIntake:
     def follow(self, topic: TopicView, view: ClusterView) -> None:
         """Apply new metadata of this topic, or of a new topic with the same name."""
         self.view = topic
-        self.place_key = topic.key_placer
+        self.hash_key = hasher_of(topic.key_placer)
         self._can_move = len(topic.partitions) > 1
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
         self._batch_bytes_max = min(batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES)
@@ -660,7 +661,8 @@ class TopicIntake:
             number = None
             batch = self.hot
         else:
-            batch = self._reserving.get(number := self.place_key(key, len(self.view.partitions)))
+            hash_key = self.hash_key  # CPython optimizes this, but not the call of an attribute
+            batch = self._reserving.get(number := hash_key(key) % len(self.view.partitions))
         if batch is not None and (left := batch.left - size) >= 0:
             batch.left = left
         else:
@@ -768,7 +770,7 @@ class TopicIntake:
         """The partition of a record, or None if any will do. Raises UnknownPartition."""
         chosen = self._partitioner if partition is None else partition
         if chosen is None:
-            return None if key is None else self.place_key(key, len(self.view.partitions))
+            return None if key is None else self.hash_key(key) % len(self.view.partitions)
         count = len(self.view.partitions)
         number = chosen(key, value, count) if callable(chosen) else chosen
         if not isinstance(number, int) or isinstance(number, bool):

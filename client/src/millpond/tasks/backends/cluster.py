@@ -253,7 +253,7 @@ class ClusterPort(RealPort):
         else:
             values = [message.value for message in messages]
             keys = [message.key.encode() for message in messages]
-            spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
+            spread = Preferred(lambda key, _value, n: bound.hash_key(key or b"") % n)
             headers = [headers_for(call, trace) for call in values]
             await bound.send_many(
                 values, keys=keys, headers=headers if any(headers) else None, partition=spread

@@ -55,7 +55,7 @@ def test_what_was_sent_stays_with_a_silent_broker_and_what_waits_behind_it_moves
 
 @pytest.mark.parametrize("bound", [{"key": b"k"}, {"partition": 0}, {"partition": lambda *_: 0}])
 def test_a_key_or_a_chosen_partition_holds_its_batch(world, bound):
-    world.topic.place_key = lambda *_: 0
+    world.topic.hash_key = lambda _: 0
     assert send(world, b"free") is send(world, b"bound", **bound)
     run(world, 1.0)
     run(world, 2 * ORDER_SECONDS)
