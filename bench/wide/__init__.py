@@ -4,5 +4,5 @@ It prints CPU time and broker requests per item, at two sizes. A cost that grows
 above that of the group's first row, shows a slow path. CPU time is that of all processes together, and varies
 with the machine's load. Requests hardly do.
 
-`stage.py` measures, and `streams.py`, `queues.py` and `jobs.py` have the groups of rows.
+`stage.py` measures, and the other modules have the groups of rows.
 """
