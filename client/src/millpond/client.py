@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
 from millpond._core.counters import received
 from millpond._core.option_names import with_checked_options
 from millpond._core.tables.keys.entries import check_lazy_options
+from millpond._platform.deferred_imports import importing
 from millpond._runtime import at_exit
 from millpond._runtime.leaving import Delivering
 from millpond._runtime.opening import not_open
@@ -24,22 +25,20 @@ from millpond._transport.connection.connection import Connection
 from millpond._transport.connection.default_address import default_bootstrap
 from millpond._transport.connection.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
 from millpond._transport.tables.keys import KeyStreams
-from millpond.consumer import Consumer, ConsumerOptions
-from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer
 from millpond.lazy_table import LazyTable
 from millpond.producer import Producer, ProducerOptions
-from millpond.receipts import Receipts
 from millpond.stats import ClientStats, Reporter, stats_of
-from millpond.table import Table
 from millpond.tracing import Exporter, Tracing
 from millpond.wire.durations import Duration, in_seconds
-from millpond.wire.errors import InvalidConfig
 from millpond.wire.needs import Need
 from millpond.wire.timestamps import check_number
-from millpond.worker import Worker, WorkerArguments
 
 if TYPE_CHECKING:
     from millpond.admin import Admin
+    from millpond.consumer import Consumer, ConsumerOptions
+    from millpond.receipts import Receipts
+    from millpond.table import Table
+    from millpond.worker import Worker, WorkerArguments
 
 __all__ = ["Client", "connect"]
 
@@ -113,7 +112,8 @@ class Client(Delivering):
     @property
     def admin(self) -> Admin:
         """The admin client, which manages topics, groups, queues, brokers and permissions."""
-        from millpond.admin import Admin  # noqa: PLC0415 - much to load, and few programs need it
+        with importing:
+            from millpond.admin import Admin  # noqa: PLC0415 - loaded on first use
 
         return Admin(self.connection, lambda topic: self.table(topic, lazy=True))
 
@@ -123,6 +123,9 @@ class Client(Delivering):
 
         It suits programs that keep no stream open, such as gateways.
         """
+        with importing:
+            from millpond.receipts import Receipts  # noqa: PLC0415 - loaded on first use
+
         return Receipts(self.connection)
 
     @overload
@@ -147,7 +150,7 @@ class Client(Delivering):
         **options: Unpack[ProducerOptions],
     ) -> Producer[Key, Value]: ...
 
-    @shows_options_of(Producer)
+    @shows_options_of("millpond.producer.Producer")
     def producer(self, **options: Any) -> Producer[Any, Any]:
         """Create a producer, which sends records to topics.
 
@@ -230,7 +233,7 @@ class Client(Delivering):
         **options: Unpack[ConsumerOptions],
     ) -> Consumer[K | None, V | None]: ...
 
-    @shows_options_of(Consumer, GroupConsumer)
+    @shows_options_of("millpond.consumer.Consumer", "millpond.group_consumer.GroupConsumer")
     def consumer(self, *topics: str, **options: Any) -> Consumer[Any, Any]:
         """Create a consumer, which reads records from topics.
 
@@ -326,25 +329,16 @@ class Client(Delivering):
             2 b'sent'
             ```
         """
+        with importing:
+            from millpond.group_consumer import consumer_of  # noqa: PLC0415 - loaded on first use
+
         self.connection.check()
-        consumer: Consumer[Any, Any]
-        if (group := options.get("group")) is not None:
-            if options.get("producer") is not None and (
-                options.get("commit") == "auto" or "commit_interval" in options
-            ):
-                raise InvalidConfig(key="commit", reason="with producer=, only transactions commit")
-            kind = GroupConsumer if options.get("producer") is None else BoundConsumer
-            consumer = kind(self.connection, *topics, **options)
-        else:
-            for name in NEED_GROUP:
-                if options.pop(name, None) is not None:
-                    raise InvalidConfig(key=name, reason="needs a consumer with group=")
-            options = {name: value for name, value in options.items() if name not in GROUP_OPTIONS}
-            consumer = Consumer(self.connection, *topics, **options)
-        consumer._record_reader.on_batch = partial(received, self.connection.telemetry, group or "")  # noqa: SLF001 - made here
+        consumer = consumer_of(self.connection, topics, options)
+        group = options.get("group") or ""
+        consumer._record_reader.on_batch = partial(received, self.connection.telemetry, group)  # noqa: SLF001 - made here
         return consumer
 
-    @shows_options_of(Worker)
+    @shows_options_of("millpond.worker.Worker")
     def worker(
         self,
         *topics: str,
@@ -427,6 +421,9 @@ class Client(Delivering):
             b'sent'
             ```
         """
+        with importing:
+            from millpond.worker import Worker  # noqa: PLC0415 - loaded on first use
+
         self.connection.check()
         return Worker[Any, Any](
             self.connection,
@@ -533,6 +530,9 @@ class Client(Delivering):
                 value_deserializer=value_deserializer,
                 need=need,
             )
+        with importing:
+            from millpond.table import Table  # noqa: PLC0415 - loaded on first use
+
         return Table(
             self.connection,
             topic,

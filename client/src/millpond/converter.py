@@ -9,14 +9,16 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from millpond.admin.schemas import Schema
+from millpond._platform.deferred_imports import importing
 from millpond.client import Client
-from millpond.serde import avro_type, referenced_schemas, subject_owner
 from millpond.wire.errors import InvalidRecord, MillpondError, UnknownSchema, UnknownTopic
 from millpond.wire.schemas.framing import SCHEMAS_TOPIC, unframed
 from millpond.wire.schemas.json_codecs import AvroCodec, JsonCodec, JsonSchemaCodec, ProtobufCodec
+
+if TYPE_CHECKING:
+    from millpond.admin.schemas import Schema
 
 __all__ = ["JsonConverter"]
 
@@ -120,6 +122,9 @@ class JsonConverter:
         texts = [(at, value) for at, value in enumerate(values) if value is not None and not unframed(value)]
         if not texts:
             return {}
+        with importing:
+            from millpond.serde import subject_owner  # noqa: PLC0415 - only topics with schemas need it
+
         subject = f"{subject_owner(connection, topic)}-value"
         before = self._cache.get(subject)
         latest = (
@@ -176,6 +181,9 @@ class JsonConverter:
         )
 
     async def _codec(self, schema_id: int, schema: Schema) -> JsonCodec:
+        with importing:
+            from millpond.serde import avro_type, referenced_schemas  # noqa: PLC0415 - only values with schemas need it
+
         if schema.kind == "JSON":
             return JsonSchemaCodec()
         if schema.kind == "AVRO":

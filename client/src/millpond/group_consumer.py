@@ -63,6 +63,7 @@ from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
     DeserializationError,
+    InvalidConfig,
     InvalidRequest,
     MillpondError,
     OffsetOutOfRange,
@@ -870,3 +871,20 @@ class BoundConsumer(GroupConsumer[K, V]):
         if self._record_reader.at >= self._until and not self._is_asked:
             self._reading_task.claims()
         return super().__anext__()
+
+
+def consumer_of(
+    connection: Connection, topics: tuple[str, ...], options: dict[str, Any]
+) -> Consumer[Any, Any]:
+    """Create the kind of consumer that the options of `Client.consumer` ask for. Raises InvalidConfig."""
+    if options.get("group") is None:
+        for name in NEED_GROUP:
+            if options.pop(name, None) is not None:
+                raise InvalidConfig(key=name, reason="needs a consumer with group=")
+        options = {name: value for name, value in options.items() if name not in GROUP_OPTIONS}
+        return Consumer(connection, *topics, **options)
+    if options.get("producer") is None:
+        return GroupConsumer(connection, *topics, **options)
+    if options.get("commit") == "auto" or "commit_interval" in options:
+        raise InvalidConfig(key="commit", reason="with producer=, only transactions commit")
+    return BoundConsumer(connection, *topics, **options)

@@ -10,7 +10,7 @@ import time
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.admin.scans import Cursor, Scan
 from millpond._core.backoff import Deadline
@@ -21,13 +21,15 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.connection.connection import Connection
 from millpond._transport.producer import scheduling
 from millpond._transport.producer.expiry import expiring_at
-from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.topic import HeadersLike
-from millpond._transport.producer.transactional import Transactional
 from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.durations import Duration
 from millpond.wire.needs import NEED_CODES, Need
+
+if TYPE_CHECKING:
+    from millpond._transport.producer.staging import Staging
+    from millpond._transport.producer.transactional import Transactional
 
 __all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]
 

@@ -21,9 +21,10 @@ from millpond._core.worker.messages import Message, Verdict
 from millpond._platform.background import Tasks
 from millpond._runner.job import finished, is_asynchronous, needs_awaiting
 from millpond._transactions.offsets import ConsumerPart
-from millpond._transactions.parts import AnyProducer, AnyWorker, find_part, part_of
+from millpond._transactions.parts import AnyProducer, AnyWorker, WorkerPart, find_part, part_of
 from millpond._transactions.steps import steps_of
 from millpond.changes import Changes
+from millpond.consumer import Consumer
 from millpond.transaction import Transaction
 from millpond.wire.errors import (
     ClientClosed,
@@ -123,6 +124,18 @@ async def _catch_up_tables(transaction: Transaction) -> None:
 
 
 # --- groups ---------------------------------------------------------------------------------------------
+
+
+async def process(
+    producer: AnyProducer, source: Consumer[Any, Any] | AnyWorker, handler: Handler, max_records: int | None
+) -> None:
+    """Run the asyncio `Producer.process`."""
+    if isinstance(source, Consumer):
+        await process_records(producer, source, handler, source.poll, on_loop, max_records=max_records)
+    elif find_part(source, WorkerPart) is None or max_records is not None:
+        raise TypeError("process() takes a consumer, or a worker without max_records=")
+    else:
+        await process_messages(producer, source, handler)
 
 
 async def process_records(

@@ -16,19 +16,19 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from itertools import count
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.record_batch import Reading, deserialize_record
 from millpond._platform.background import Tasks
+from millpond._platform.deferred_imports import importing
 from millpond._serde.serdes import Deserializer, Value, decode_with
 from millpond._transport.admin.access import identify
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection.connection import Connection
 from millpond._transport.producer.expiry import expiring
-from millpond.consumer import Consumer
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
 from millpond.wire.durations import Duration
 from millpond.wire.errors import (
@@ -43,6 +43,9 @@ from millpond.wire.errors import (
 )
 from millpond.wire.records.record import Headers, Record
 from millpond.wire.replies import OWN_PARTITIONS, SETTINGS, replies_of
+
+if TYPE_CHECKING:
+    from millpond.consumer import Consumer
 
 PARTITIONS: Final = 8
 """The partitions of REPLIES. A requester reads every reply in its partition, also those for other
@@ -139,6 +142,9 @@ class Requests:
 
     async def _start_reading_replies(self, deadline: Deadline) -> None:
         """Start reading one partition of the reply topic from its end, and set the reply address."""
+        with importing:
+            from millpond.consumer import Consumer  # noqa: PLC0415 - most producers send no requests
+
         caller = await identify(self._connection, deadline)
         name = replies_of(caller.name) if caller.secured else REPLIES
         topic = await self._ensure_reply_topic(name, deadline)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -62,13 +62,16 @@ def _suggestion(name: str, known: Collection[str]) -> str:
 
 def with_checked_options(function: F, advice: Mapping[str, str] | None = None) -> F:
     """Let `check_options` reject the unknown keywords of a plain function or method."""
-    parameters = inspect.signature(function).parameters.values()
-    known = {each.name for each in parameters if each.kind is not each.VAR_POSITIONAL} - {"self"}
     owner = f"{function.__name__}()"
+
+    @cache
+    def known() -> set[str]:
+        parameters = inspect.signature(function).parameters.values()
+        return {each.name for each in parameters if each.kind is not each.VAR_POSITIONAL} - {"self"}
 
     @wraps(function)
     def checked(*args: Any, **options: Any) -> Any:
-        check_options(owner, options, known, advice)
+        check_options(owner, options, known(), advice)
         return function(*args, **options)
 
     return cast("F", checked)

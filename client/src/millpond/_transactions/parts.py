@@ -8,15 +8,17 @@ members.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from millpond._serde.serdes import SerdeContext
 from millpond._transport.connection.connection import Connection
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.topic import BoundTopic
-from millpond._transport.producer.transactional import Transactional
 from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from millpond._transport.producer.transactional import Transactional
 
 P = TypeVar("P")
 Encode: TypeAlias = Callable[[Any, SerdeContext], Any] | None

@@ -55,6 +55,9 @@ class LaneAdmin(Admin):
             rate=next((term.rate for term in terms if term.rate), None),
         )
 
+    def newest_first(self) -> RecentAdmin:
+        return RecentAdmin(self._connection)
+
     async def retry_seen(self, group: str, records: Iterable[Stored]) -> int:
         """End the retry delays of messages that a scan has returned, and count those that still waited."""
         offsets: dict[TopicPartition, list[int]] = {}

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 from millpond import client as asyncio_client
 from millpond import consumer as asyncio_consumer
-from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
 from millpond._core.option_names import with_checked_options
@@ -20,7 +19,6 @@ from millpond._runtime.signatures import shows_options_of
 from millpond._serde.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._transport.connection.tls import FilePath
 from millpond.consumer import ConsumerOptions
-from millpond.group_consumer import GroupConsumer
 from millpond.producer import ProducerOptions
 from millpond.stats import ClientStats
 from millpond.sync.closing import Closing
@@ -188,7 +186,7 @@ class Client(Closing):
         **options: Unpack[ProducerOptions],
     ) -> Producer[Key, Value]: ...
 
-    @shows_options_of(asyncio_producer.Producer)
+    @shows_options_of("millpond.producer.Producer")
     def producer(self, **options: Any) -> Producer[Any, Any]:
         """Create a producer, which sends records to topics.
 
@@ -271,7 +269,7 @@ class Client(Closing):
         **options: Unpack[ConsumerOptions],
     ) -> Consumer[K | None, V | None]: ...
 
-    @shows_options_of(asyncio_consumer.Consumer, GroupConsumer)
+    @shows_options_of("millpond.consumer.Consumer", "millpond.group_consumer.GroupConsumer")
     def consumer(self, *topics: str, **options: Any) -> Consumer[Any, Any]:
         """Create a consumer, which reads records from topics.
 
@@ -377,7 +375,7 @@ class Client(Closing):
 
         return Consumer(self._thread.call(make), self._thread)
 
-    @shows_options_of(asyncio_worker.Worker)
+    @shows_options_of("millpond.worker.Worker")
     def worker(
         self,
         *topics: str,

@@ -25,6 +25,8 @@ directory or memory. Job records and their owner are in `millpond._jobs`. The ot
 - Administering: `admin`, with `scans`, `_queues` and `_demand`.
 """
 
+from typing import TYPE_CHECKING, Any
+
 from millpond._jobs.call import Parameter, TaskInfo
 from millpond._jobs.status import (
     STATES,
@@ -37,30 +39,33 @@ from millpond._jobs.status import (
     StepInfo,
     StepTry,
 )
+from millpond._platform.lazy import at_first_use
 from millpond.tasks._bulk import BulkTask
-from millpond.tasks._demand import AppDemand
-from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._log_fields import JobLogFilter, log_fields
 from millpond.tasks._output import JobOutput
-from millpond.tasks._queues import AppQueue
 from millpond.tasks._raised import Deadlock, InvalidMessage, JobCancelled, SignalTimeout, Suspended
-from millpond.tasks._rules.erasing import JobErasure
-from millpond.tasks._rules.filters import JobFilter, failure_kind
 from millpond.tasks._rules.jobs import Enqueued
 from millpond.tasks._rules.output_reading import OutputItem
 from millpond.tasks._rules.pauses import PausedOrder
 from millpond.tasks._rules.schedules import ScheduleInfo
-from millpond.tasks._schedules import Schedules
-from millpond.tasks._steps.api import StepCalls
-from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
-from millpond.tasks.context import Current, Fail, Snooze, current
 from millpond.tasks.job import Batch, Job
-from millpond.tasks.scans import ScannedJob
 from millpond.tasks.task import Bound, Prepared, Task
 from millpond.wire.durations import Backoff
 from millpond.wire.errors import InvalidArguments, JobFailed, UnknownJob, UnknownTask
+
+if TYPE_CHECKING:
+    from millpond.tasks._demand import AppDemand
+    from millpond.tasks._failure import FailedAttempt
+    from millpond.tasks._queues import AppQueue
+    from millpond.tasks._rules.erasing import JobErasure
+    from millpond.tasks._rules.filters import JobFilter, failure_kind
+    from millpond.tasks._schedules import Schedules
+    from millpond.tasks._steps.api import StepCalls
+    from millpond.tasks.admin import TaskAdmin, list_apps
+    from millpond.tasks.context import Current, Fail, Snooze, current
+    from millpond.tasks.scans import ScannedJob
 
 __all__ = [
     "STATES",
@@ -116,3 +121,32 @@ __all__ = [
     "list_apps",
     "log_fields",
 ]
+
+_AT_FIRST_USE = {
+    "AppDemand": "millpond.tasks._demand",
+    "AppQueue": "millpond.tasks._queues",
+    "Current": "millpond.tasks.context",
+    "Fail": "millpond.tasks.context",
+    "FailedAttempt": "millpond.tasks._failure",
+    "JobErasure": "millpond.tasks._rules.erasing",
+    "JobFilter": "millpond.tasks._rules.filters",
+    "ScannedJob": "millpond.tasks.scans",
+    "Schedules": "millpond.tasks._schedules",
+    "Snooze": "millpond.tasks.context",
+    "StepCalls": "millpond.tasks._steps.api",
+    "TaskAdmin": "millpond.tasks.admin",
+    "current": "millpond.tasks.context",
+    "failure_kind": "millpond.tasks._rules.filters",
+    "list_apps": "millpond.tasks.admin",
+}
+"""The names that a caller does not need, each with the module that is imported at its first use."""
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # or a type checker would accept every misspelt name
+
+    def __getattr__(name: str) -> Any:
+        return at_first_use(__name__, name, _AT_FIRST_USE)

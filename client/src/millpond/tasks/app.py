@@ -23,19 +23,16 @@ from weakref import WeakSet
 from millpond._jobs.call import TaskInfo, checked_ms
 from millpond._jobs.sizes import VALUE_BYTES_MAX, checked_value_bytes_max
 from millpond._jobs.status import JobInfo, State
+from millpond._platform.deferred_imports import importing
 from millpond._platform.system import at_fork
 from millpond.tasks import session as sessions
 from millpond.tasks._advice import check_options, missing_attribute
 from millpond.tasks._bulk import BulkTask
-from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._including import checked_names, import_all
-from millpond.tasks._rules.erasing import JobErasure
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._rules.pauses import PausedOrder, pause_order, resume_order
-from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import Sending, abegin_sends, begin_sends, send_prepared, tasks_of
-from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
 from millpond.tasks.deferral import adefault_deferral, default_deferral
 from millpond.tasks.job import Batch, Job, job_of, look_up_batch
@@ -48,6 +45,10 @@ from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from millpond.admin._erasures import Erasure
+    from millpond.tasks._failure import FailedAttempt
+    from millpond.tasks._rules.erasing import JobErasure
+    from millpond.tasks._schedules import Schedules
+    from millpond.tasks.admin import JobCalls
     from millpond.tasks.outbox import Outbox
     from millpond.tasks.worker import Worker
 
@@ -561,6 +562,9 @@ class App:
     @property
     def schedules(self) -> Schedules:
         """The app's dynamic `Schedules`, which are created and changed at runtime."""
+        with importing:
+            from millpond.tasks._schedules import Schedules  # noqa: PLC0415 - few callers need it
+
         return Schedules(self)
 
     def jobs(
@@ -710,7 +714,7 @@ class App:
             UnknownTopic: The app has never used the cluster.
         """
         return self.session.call(
-            lambda jobs: JobCalls(jobs).erase(
+            lambda jobs: _admin_of(jobs).erase(
                 ids, field=field, dry_run=dry_run, progress=progress, timeout=timeout
             )
         )
@@ -761,7 +765,7 @@ class App:
         Returns:
             The coroutine's result.
         """
-        return await self.session.acall(lambda jobs: work(JobCalls(jobs)))
+        return await self.session.acall(lambda jobs: work(_admin_of(jobs)))
 
     def send(self, prepared: Prepared) -> Job[Any]:
         """Enqueue a prepared job.
@@ -905,6 +909,13 @@ class App:
                 thread.
         """
         self.running(**options).run(log_level=log_level, log_format=log_format)
+
+
+def _admin_of(jobs: Jobs) -> JobCalls:
+    with importing:
+        from millpond.tasks.admin import JobCalls  # noqa: PLC0415 - few callers need it
+
+    return JobCalls(jobs)
 
 
 def _check_connect_options(options: Mapping[str, Any], *others: str) -> None:

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from millpond._core.consumer.arrow import ArrowSource, stream_capsule, struct_array
-from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._serde.serdes import (
     Decode,
     Deserializer,
@@ -36,6 +35,9 @@ from millpond.wire.records.record import (
     build_records,
     mark_consumed,
 )
+
+if TYPE_CHECKING:
+    from millpond._core.consumer.fetch_buffer import FetchedBatch
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from datetime import datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from millpond._core.consumer.subscription import Offsets, Start, Stop
 from millpond.wire.records.batch import TIMESTAMP_MAX_MS
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.timestamps import milliseconds
+
+if TYPE_CHECKING:
+    from millpond._core.consumer.subscription import Offsets, Start, Stop
 
 ALL_TIMES: Final = range(-TIMESTAMP_MAX_MS, TIMESTAMP_MAX_MS + 1)
 NAMED_MAX: Final = 3

@@ -9,6 +9,7 @@ import dataclasses
 import types
 import typing
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -40,6 +41,7 @@ _CLASSES: Final[Mapping[int, type[MillpondError]]] = types.MappingProxyType(
 """The error classes by the number of their code."""
 
 
+@cache
 def _fact_types(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
     """The facts of an error class by name: the type of each, and whether it is required."""
     hints = typing.get_type_hints(cls)
@@ -47,9 +49,6 @@ def _fact_types(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
         field.name: (hints[field.name], field.default is dataclasses.MISSING)
         for field in dataclasses.fields(cls)  # type: ignore[arg-type]  # every subclass is a dataclass
     }
-
-
-_FIELDS: Final = types.MappingProxyType({number: _fact_types(cls) for number, cls in _CLASSES.items()})
 
 
 def error_of(detail: errors_pb2.ErrorDetail) -> MillpondError:
@@ -66,7 +65,7 @@ def error_of(detail: errors_pb2.ErrorDetail) -> MillpondError:
     return cls(
         **{
             name: _parse_fact(kind, facts.get(name), detail.message)
-            for name, (kind, required) in _FIELDS[detail.code].items()
+            for name, (kind, required) in _fact_types(cls).items()
             if required or name in facts
         }
     )

@@ -284,6 +284,6 @@ def _open_input(file: str) -> Iterator[int]:
 
 async def _check_topic(client: Client, topic: str, partition: int | None) -> None:
     """Raise UnknownTopic or UnknownPartition early, before the user has typed a line."""
-    found = await client.admin.describe_topic(topic)
+    found = await client.connection.topic(topic, client.connection.deadline(None))
     if partition is not None and partition >= len(found.partitions):
         raise UnknownPartition(topic=topic, partition=partition, partitions=len(found.partitions))

@@ -13,9 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from millpond.tasks._rules.attempts import AttemptOutcome
+if TYPE_CHECKING:
+    from millpond.tasks._rules.attempts import AttemptOutcome
+
 
 J = TypeVar("J", bound=Hashable)
 

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from millpond._core.admin.scans import Cursor, Scan
 from millpond._core.producer.accumulator import Preferred
@@ -25,6 +25,7 @@ from millpond._jobs.ids import STATE_PARTITIONS
 from millpond._jobs.owner.commands import Refused, decode_answer
 from millpond._jobs.sizes import VALUE_BYTES_MAX
 from millpond._jobs.status import JOB
+from millpond._platform.deferred_imports import importing
 from millpond._tracing.current import current_trace
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
@@ -33,8 +34,6 @@ from millpond._transport.admin.work import LETTER_PAUSES
 from millpond._transport.producer import scheduling
 from millpond._transport.producer.delivery import Delivery
 from millpond._transport.producer.fast_path import FastSend
-from millpond.admin._lanes import LaneAdmin, RecentAdmin
-from millpond.admin.queue_contents import QueueMessage
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.tasks._rules.port import Page, QueueConditions, Repeated, Written, page_of
@@ -64,7 +63,11 @@ from millpond.wire.errors import (
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.records.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
-from millpond.worker import Worker
+
+if TYPE_CHECKING:
+    from millpond.admin._lanes import LaneAdmin
+    from millpond.admin.queue_contents import QueueMessage
+    from millpond.worker import Worker
 
 T = TypeVar("T")
 
@@ -95,7 +98,6 @@ class ClusterPort(RealPort):
         self.client = client
         self.app = app
         self._connection = client.connection
-        self._lane_admin = LaneAdmin(client.connection)
         self._timeout = timeout
         self._prefix = prefix_of(app)
         self.state_topic = self._prefix + "state"
@@ -111,6 +113,13 @@ class ClusterPort(RealPort):
         self._half_made: set[str] = set()
         """The lanes whose topic exists, but whose queue may not, because creating that has failed."""
         self.fast_path: Final = FastPath(client.connection, self._table._streams, self.state_topic)  # noqa: SLF001 - it is not for programs
+
+    @property
+    def _lane_admin(self) -> LaneAdmin:
+        with importing:
+            from millpond.admin._lanes import LaneAdmin  # noqa: PLC0415 - an enqueue needs no admin client
+
+        return LaneAdmin(self._connection)
 
     def topic_of(self, lane: str) -> str:
         """Return the name of a lane's topic, which is also that of its group."""
@@ -363,7 +372,7 @@ class ClusterPort(RealPort):
         if place == "scheduled":
             return await self._scheduled_page(lane, cursor)
         topic = self.topic_of(lane)
-        step = Scan[QueueMessage]([], lambda _: None)
+        step: Scan[QueueMessage] = Scan([], lambda _: None)
         with suppress(UnknownTopic, UnknownGroup):
             step = await self._lane_admin.scan_queue(
                 topic, topic, state=place, after=cursor, each=PAGE_MESSAGES
@@ -393,7 +402,7 @@ class ClusterPort(RealPort):
             if place == "scheduled":
                 scheduled, ends = await scheduling.scan_recent(self._connection, topic, cursor, since_ms)
                 return [(Found(place, each.value), each.delayed_at_ms) for each in scheduled], ends or None
-            admin = RecentAdmin(self._connection)
+            admin = self._lane_admin.newest_first()
             if cursor and since_ms and (cursor := await admin.narrowed(cursor, topic, since_ms)) is None:
                 return [], None
             step = await admin.scan_queue(topic, topic, state=place, after=cursor, each=PAGE_MESSAGES)
