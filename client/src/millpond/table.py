@@ -30,7 +30,7 @@ from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final, Generic, TypeVar
 
-from millpond._api.table_conflicts import ConflictSearch
+from millpond._api.table_conflicts import ConflictSearch, UnshownLog
 from millpond._api.table_reader import RETRY_SECONDS, ReadAgain, TableReader
 from millpond._core.backoff import Deadline
 from millpond._core.cluster_view import TopicView
@@ -185,6 +185,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             pass_conflict=self._pass_conflict,
         )
         self._unreadable_keys = UnreadableKeys()
+        self._unshown: UnshownLog | None = None
+        """What commits have read ahead of `_reader`. None before the first."""
         self._conflict: Conflict | None = None
         """The record that has aborted the last transaction, until the next one has waited for it."""
         self._tasks = Tasks("table")
@@ -489,7 +491,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             reader = self._consumer
             if reader.topic_id != topic.topic_id:
                 return True
-            search = ConflictSearch(self._connection, topic, reader, own)
+            self._unshown = self._unshown or UnshownLog(reader, self._decoded_key)
+            search = ConflictSearch(self._connection, topic, self._unshown, own)
             try:
                 await search.read(commit.deadline, is_whole=is_whole)
             except (Diverged, OffsetOutOfRange):
@@ -499,7 +502,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             # Nothing is awaited between these two checks, so each record is seen by one of them.
             if draft.is_stale(self._values.latest, {}):
                 return True
-            self._conflict = conflict = search.find(draft, self._values, self._decoded_key)
+            self._conflict = conflict = search.find(draft, self._values)
             if conflict is None or not conflict.is_predecessor:
                 return conflict is not None
             await self._pass_conflict()  # it lacks only its marker
@@ -568,6 +571,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                 values.apply(batch)
             values.note_shown(applied, shown_to)
             gone = [] if values.log_starts is reader.log_starts else values.drop_before(reader.log_starts)
+        if self._unshown is not None:
+            self._unshown.forget_shown()
         if on_change is not None:
             await self._call_on_change(chain(*changes, zip(gone or (), repeat(None))), on_change)
         self._wake_read_waiters()
@@ -639,6 +644,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         with self._changing:
             self._reader, self._values = found
             self._take_own(own)
+        self._unshown = None
         self._wake_read_waiters()
         await before.close()
         if self._on_change is not None:

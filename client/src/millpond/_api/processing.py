@@ -48,6 +48,11 @@ RUN_AGAIN_SECONDS: Final = 30.0
 """How long an open transaction waits for a handler that has to run again. After that, the handler's job goes
 into a later transaction.
 """
+GATHER_SHARE: Final = 0.1
+"""If jobs became ready during a commit, the next one waits for this share of that commit's duration. The
+successors of the committed jobs can then join. Otherwise two groups would take turns, with twice the commits.
+"""
+GATHER_SECONDS_MAX: Final = 0.02
 FAILURES_MAX: Final = 10
 """How many of a group's transactions the cluster may abort in a row before the error is raised."""
 AGAIN_SECONDS: Final = 0.5
@@ -123,9 +128,6 @@ async def _catch_up_tables(transaction: Transaction) -> None:
         await table.catch_up(None)
 
 
-# --- groups ---------------------------------------------------------------------------------------------
-
-
 async def process(
     producer: AnyProducer, source: Consumer[Any, Any] | AnyWorker, handler: Handler, max_records: int | None
 ) -> None:
@@ -136,6 +138,9 @@ async def process(
         raise TypeError("process() takes a consumer, or a worker without max_records=")
     else:
         await process_messages(producer, source, handler)
+
+
+# --- groups ---------------------------------------------------------------------------------------------
 
 
 async def process_records(
@@ -350,6 +355,7 @@ class _JobCommitter:
                 and not (jobs[0].is_alone or self._ready[0].is_alone)
             ):
                 jobs.append(self._ready.popleft())
+            began = self._loop.time()
             try:
                 await self._commit(jobs)
             except Exception as error:  # includes errors of serializers, which count as a job's failure
@@ -361,6 +367,8 @@ class _JobCommitter:
             else:
                 for job in jobs:
                     job.resolve(None)
+                if 0 < len(self._ready) < RECORDS_TOGETHER:
+                    await asyncio.sleep(min(GATHER_SHARE * (self._loop.time() - began), GATHER_SECONDS_MAX))
 
     async def _commit(self, jobs: list[_Job]) -> None:
         """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""

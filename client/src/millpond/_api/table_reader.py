@@ -152,14 +152,16 @@ class TableReader(Consumer[Any, Any]):
         key = TopicPartition(self._topic.name, partition)
         if (first := self._held.first_offset(key)) is not None:
             return first
-        cursor = self._fetcher.cursors.get(key)
+        return self.read_to(partition)
+
+    def read_to(self, partition: int) -> int:
+        """Return the offset of the first unread batch."""
+        cursor = self._fetcher.cursors.get(TopicPartition(self._topic.name, partition))
         return 0 if cursor is None else cursor.next_offset
 
-    def unshown(self, partition: int) -> tuple[list[Batch], int]:
-        """Return the batches that are held back in a partition, and the offset of the first unread one."""
-        key = TopicPartition(self._topic.name, partition)
-        cursor = self._fetcher.cursors.get(key)
-        return self._held.batches(key), 0 if cursor is None else cursor.next_offset
+    def held(self, partition: int) -> list[Batch]:
+        """Return the batches that are held back in a partition."""
+        return self._held.batches(TopicPartition(self._topic.name, partition))
 
     def passed_to(self, partition: int, leader_epoch: int) -> int:
         """Return the offset below which the table has dealt with the records that were written in this leader
