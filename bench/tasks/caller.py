@@ -17,6 +17,8 @@ from statistics import median, quantiles
 from types import ModuleType
 from typing import Final
 
+from bench.tasks.orders import Order, order_of
+
 MANY: Final = 1_000
 """Jobs in one call for many."""
 MANY_THREADS: Final = 4
@@ -26,6 +28,9 @@ EACH_THREADS: Final = 16
 PAUSE_SECONDS: Final = 0.005
 """After a job that was timed alone, so that the next one finds the system idle."""
 
+ORDERS: Final = [*map(order_of, range(MANY))]
+"""Created in advance, so that this is not timed."""
+
 Found = dict[str, float]
 
 
@@ -34,8 +39,8 @@ def many(app: ModuleType, seconds: float) -> Found:
 
 
 def each(app: ModuleType, seconds: float) -> Found:
-    def run(numbers: list[int]) -> list[int]:
-        handles = [app.enqueue(number) for number in numbers]
+    def run(orders: list[Order]) -> list[Order]:
+        handles = [app.enqueue(order) for order in orders]
         return [app.result(handle) for handle in handles]
 
     return _rate(run, EACH, EACH_THREADS, seconds)
@@ -45,21 +50,22 @@ def alone(app: ModuleType, seconds: float, pause_seconds: float = PAUSE_SECONDS)
     times_ms: list[float] = []
     end = time.perf_counter() + seconds
     while (began := time.perf_counter()) < end or len(times_ms) < 2:
-        assert app.result(app.enqueue(len(times_ms))) == len(times_ms)
+        order = ORDERS[len(times_ms) % MANY]
+        assert app.result(app.enqueue(order)) == order
         times_ms.append(1000 * (time.perf_counter() - began))
         time.sleep(pause_seconds)
     p99_ms = quantiles(times_ms, n=100, method="inclusive")[-1]
     return {"jobs": len(times_ms), "median_ms": median(times_ms), "p99_ms": p99_ms}
 
 
-def _rate(run: Callable[[list[int]], list[int]], count: int, threads: int, seconds: float) -> Found:
+def _rate(run: Callable[[list[Order]], list[Order]], count: int, threads: int, seconds: float) -> Found:
     """Have each thread run `count` jobs again and again. The time ends with the last result."""
-    numbers, began = list(range(count)), time.perf_counter()
+    orders, began = ORDERS[:count], time.perf_counter()
 
     def repeat(_thread: int) -> int:
         jobs = 0
         while time.perf_counter() < began + seconds:
-            assert run(numbers) == numbers
+            assert run(orders) == orders
             jobs += count
         return jobs
 

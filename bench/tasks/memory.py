@@ -20,6 +20,7 @@ from bench.compare.processes import memory_mib, with_descendants
 from bench.tasks.apps import WAIT_SECONDS, with_millpond
 from bench.tasks.caller import MANY, MANY_THREADS
 from bench.tasks.contenders import CONTENDERS, OURS, YARDSTICKS, Started, start
+from bench.tasks.orders import order_of
 
 REQUESTS: Final = 1_000
 """The jobs that the web process enqueues and waits for."""
@@ -49,7 +50,9 @@ def _run(started: Started, *arguments: str) -> str:
 
 def _fill(count: int) -> None:
     def run(first: int) -> str:
-        batch = with_millpond.echo.enqueue_many([(number,) for number in range(first, count)[:MANY]])
+        batch = with_millpond.echo.enqueue_many(
+            [(order_of(number),) for number in range(first, count)[:MANY]]
+        )
         batch.results(timeout=WAIT_SECONDS)
         return batch.jobs[0].id
 
@@ -60,11 +63,11 @@ def _fill(count: int) -> None:
 def _serve(ids: list[str]) -> None:
     """Read kept results by their ids, and enqueue, look at and wait for new jobs."""
     for number, job_id in enumerate(ids):
-        assert with_millpond.result(with_millpond.app.job(job_id)) == number * MANY
+        assert with_millpond.result(with_millpond.app.job(job_id)) == order_of(number * MANY)
     for number in range(REQUESTS):
-        job = with_millpond.enqueue(number)
+        job = with_millpond.enqueue(order_of(number))
         job.info()
-        assert with_millpond.result(job) == number
+        assert with_millpond.result(job) == order_of(number)
     print(memory_mib([os.getpid()]))
 
 

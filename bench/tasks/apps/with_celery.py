@@ -6,6 +6,7 @@ from celery import Celery, group
 
 import millpond.celery  # noqa: F401 - registers the scheme millpond://
 from bench.tasks.apps import WAIT_SECONDS
+from bench.tasks.orders import Order
 
 app = Celery("bench", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 app.conf.update(
@@ -19,17 +20,19 @@ if app.conf.broker_url.startswith("amqp:"):
     app.conf.update(task_default_queue_type="quorum", broker_transport_options={"confirm_publish": True})
 
 
-@app.task
-def echo(number):
-    return number
+@app.task(pydantic=True)
+def echo(order: Order) -> Order:
+    return order
 
 
-enqueue = echo.delay
+def enqueue(order):
+    return echo.delay(order.model_dump(mode="json"))
 
 
 def result(handle):
-    return handle.get(timeout=WAIT_SECONDS)
+    return Order.model_validate(handle.get(timeout=WAIT_SECONDS))
 
 
-def run_many(numbers):
-    return group(echo.s(number) for number in numbers).delay().get(timeout=WAIT_SECONDS)
+def run_many(orders):
+    sent = group(echo.s(order.model_dump(mode="json")) for order in orders).delay()
+    return [*map(Order.model_validate, sent.get(timeout=WAIT_SECONDS))]

@@ -8,6 +8,7 @@ from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 
 from bench.tasks.apps import WAIT_SECONDS
+from bench.tasks.orders import Order
 
 broker = RedisBroker(url=os.environ["BROKER"])
 broker.add_middleware(Results(backend=RedisBackend(url=os.environ["BACKEND"])))
@@ -15,17 +16,18 @@ dramatiq.set_broker(broker)
 
 
 @dramatiq.actor(store_results=True)
-def echo(number):
-    return number
+def echo(order):
+    return Order.model_validate(order).model_dump(mode="json")
 
 
-enqueue = echo.send
+def enqueue(order):
+    return echo.send(order.model_dump(mode="json"))
 
 
 def result(handle):
-    return handle.get_result(block=True, timeout=1000 * WAIT_SECONDS)
+    return Order.model_validate(handle.get_result(block=True, timeout=1000 * WAIT_SECONDS))
 
 
-def run_many(numbers):
-    sent = dramatiq.group([echo.message(number) for number in numbers]).run()
-    return list(sent.get_results(block=True, timeout=1000 * WAIT_SECONDS))
+def run_many(orders):
+    sent = dramatiq.group([echo.message(order.model_dump(mode="json")) for order in orders]).run()
+    return [*map(Order.model_validate, sent.get_results(block=True, timeout=1000 * WAIT_SECONDS))]

@@ -1,14 +1,15 @@
 """The application with `millpond.tasks`, whose defaults are late acknowledgements and results."""
 
 from bench.tasks.apps import WAIT_SECONDS
+from bench.tasks.orders import Order
 from millpond.tasks import App
 
 app = App("bench")
 
 
 @app.task
-def echo(number: int) -> int:
-    return number
+def echo(order: Order) -> Order:
+    return order
 
 
 enqueue = echo.enqueue
@@ -18,5 +19,5 @@ def result(handle):
     return handle.result(timeout=WAIT_SECONDS)
 
 
-def run_many(numbers):
-    return echo.enqueue_many([(number,) for number in numbers]).results(timeout=WAIT_SECONDS)
+def run_many(orders):
+    return echo.enqueue_many([(order,) for order in orders]).results(timeout=WAIT_SECONDS)
