@@ -417,9 +417,14 @@ compare: $(VENV)/.installed-dev ## benchmark against Kafka, NATS, Redis and Rabb
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
 	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(ON_CLOUD) $(COMPARE_ARGS)
 
-figures: ## regenerate the results in docs/about/benchmarks.md and the README (about 45 minutes, on an idle machine)
+figures: ## regenerate the results in docs/about/benchmarks.md and the README (about 45 minutes, on an idle machine); AGAIN=1 repeats only the last run's disturbed rows
+ifndef AGAIN
+	@rm -f targets.json
 	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--published $(COMPARE_ARGS)'
 	$(BIN)/python -m bench.targets
+endif
+	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--published --again $(COMPARE_ARGS)'
+	$(BIN)/python -m bench.targets --again
 	$(BIN)/python -m bench.compare.page
 
 ##@ Generated files

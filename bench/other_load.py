@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 CORES_MAX: Final = 0.1
 """A run is *disturbed* if others took more than this on average."""
 ATTEMPTS: Final = 3
 _KERNEL_THREAD: Final = 0x200000
 T = TypeVar("T")
+R = TypeVar("R", bound="Result")
+
+
+class Result(Protocol):
+    """A measurement, with the cores that other programs took meanwhile."""
+
+    @property
+    def other_cores(self) -> float: ...
 
 
 class OtherLoad:
@@ -29,14 +38,29 @@ class OtherLoad:
 
 
 def undisturbed(measure: Callable[[], T], attempts: int = ATTEMPTS) -> tuple[T, float]:
-    """Repeat a disturbed measurement a few times. Return its last result, and the cores that others took."""
+    """Repeat a disturbed measurement a few times. Return the least disturbed result, and its other load."""
+    tried = []
     for _ in range(attempts):
         others = OtherLoad()
-        result = measure()
-        if (cores := others.cores()) <= CORES_MAX:
+        tried.append((measure(), cores := others.cores()))
+        if cores <= CORES_MAX:
             break
         print(f"Disturbed: other programs took {cores} cores.", flush=True)
-    return result, cores
+    return min(tried, key=lambda each: each[1])
+
+
+def needs_repeating(row: Sequence[Result]) -> bool:
+    """Whether a row, which has the results that were measured together, is missing or disturbed."""
+    return _load_of(row) > CORES_MAX
+
+
+def less_disturbed(old: list[R], new: list[R]) -> list[R]:
+    """Choose between two measurements of a row."""
+    return min(new, old, key=_load_of)
+
+
+def _load_of(row: Sequence[Result]) -> float:
+    return max((each.other_cores for each in row), default=math.inf)
 
 
 def _ticks_of_others() -> int:

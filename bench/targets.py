@@ -28,8 +28,9 @@ from bench import mqtt, mqtt_queues, schedules
 from bench.compare.searches import highest_rate
 from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
+from bench.machine import hardware, machine
 from bench.metadata import at
-from bench.other_load import undisturbed
+from bench.other_load import less_disturbed, needs_repeating, undisturbed
 from bench.replicated import brokers_cpu_seconds
 from bench.serving import resident_mb
 from millpond.client import Client
@@ -62,6 +63,9 @@ class Target:
     is_met: bool
     other_cores: float = 0.0
     """What other programs took meanwhile."""
+    hardware: str = ""
+    work: str = ""
+    """The name in `WORKS` that has measured it."""
 
 
 def two_digits(value: float) -> str:
@@ -244,20 +248,28 @@ WORKS: Final = {
 }
 
 
-def measure(name: str) -> list[Target]:
-    """Measure the targets of one work."""
+def measure(name: str, earlier: list[Target]) -> list[Target]:
+    """Measure the targets of one work, unless `earlier` has undisturbed results for it."""
+    kept = [each for each in earlier if each.work == name]
+    if not needs_repeating(kept):
+        return kept
     found, other_cores = undisturbed(lambda: asyncio.run(WORKS[name]()))
-    return [replace(each, other_cores=other_cores) for each in found]
+    conditions = {"other_cores": other_cores, "hardware": hardware(machine()), "work": name}
+    return less_disturbed(kept, [replace(each, **conditions) for each in found])
 
 
 def main() -> None:
     """Measure, print the table and write `targets.json`."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", help=f"any of {', '.join(WORKS)}; by default all")
-    names = parser.parse_args().names
+    parser.add_argument("--again", action="store_true", help=f"keep the undisturbed rows of {FILE}")
+    arguments = parser.parse_args()
+    names = arguments.names
     if unknown := [name for name in names if name not in WORKS]:
         parser.error(f"{unknown[0]} is not one of {', '.join(WORKS)}")
-    found = [each for name in names or WORKS for each in measure(name)]
+    is_resumed = arguments.again and FILE.exists()
+    earlier = [Target(**each) for each in json.loads(FILE.read_text())] if is_resumed else []
+    found = [each for name in names or WORKS for each in measure(name, earlier)]
     table = Table()
     for heading in ("target", "measured", "", "method", "other load (cores)"):
         table.add_column(heading)

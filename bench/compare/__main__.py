@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import platform
-import sysconfig
 import time
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from rich.console import Console
 
@@ -25,27 +22,30 @@ from bench.compare.report import figure, ratios, table
 from bench.compare.settings import ORDINARY_DISK, PUBLISHED, QUICK, SETTINGS, WORKS, Setting
 from bench.compare.systems import MODULES, VARIANTS
 from bench.compare.turns import Measured, Plan, measure
+from bench.machine import machine
+from bench.other_load import less_disturbed, needs_repeating
 
 DEFAULT: Final = Plan()
 ONLY_PLAIN: Final = ("bare gRPC", *VARIANTS)
 """These systems take part only in settings that vary nothing but the number of nodes."""
+Rows = dict[tuple[str, str], list[Measured]]
+"""By setting and work: the results of the systems that took turns."""
 
 
-def machine() -> dict[str, Any]:
-    """What the figures depend on."""
-    lines = Path("/proc/cpuinfo").read_text().splitlines()
-    model = next((line.partition(": ")[2] for line in lines if line.startswith("model name")), "unknown")
-    return {
-        "cores": os.cpu_count(),
-        "model": model,
-        "platform": platform.platform(),
-        "python": platform.python_version(),
-        "python_is_optimized": "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""),
-    }
+def load(path: Path) -> Rows:
+    """Read the results of an earlier run on this machine."""
+    report = json.loads(path.read_text())
+    if report["machine"] != machine():
+        raise SystemExit(f"{path} is from another machine or Python; run without --again")
+    rows: Rows = {}
+    for each in report["measured"]:
+        rows.setdefault((each["setting"], each["work"]), []).append(Measured(**each))
+    return rows
 
 
-def save(path: Path, found: list[Measured], skipped: dict[str, str]) -> None:
+def save(path: Path, rows: Rows, skipped: dict[str, str]) -> None:
     """Write the results so far, so that an interrupted run keeps them."""
+    found = [each for row in rows.values() for each in row]
     report = {
         "machine": machine(),
         "skipped": skipped,
@@ -68,6 +68,7 @@ def main() -> None:
     add("--seconds", type=float, default=DEFAULT.seconds, help="of one round; by default %(default)s")
     add("--warm-seconds", type=float, default=DEFAULT.warm_seconds, help="Kafka's longest warm-up per work")
     add("--attempts", type=int, default=DEFAULT.attempts, help="per work, if other programs disturb it")
+    add("--again", action="store_true", help="keep the good rows of --json, and measure only the others")
     add("--json", type=Path, default=Path("compare.json"), help="the picture is written next to it")
     add("--nodes", type=int, nargs="+", help="one cluster of each size for all --works, in the order given")
     add("--works", nargs="+", choices=WORKS, default=list(WORKS), help="only these")
@@ -80,7 +81,8 @@ def main() -> None:
         parser.error("--rounds, --seconds, --attempts and --nodes must be positive")
     console = Console(record=True, width=190)
     skipped: dict[str, str] = {}
-    everything: list[Measured] = []
+    kept = load(arguments.json) if arguments.again else {}
+    rows = dict(kept)
     settings = QUICK if arguments.quick else PUBLISHED if arguments.published else SETTINGS
     if arguments.nodes:
         chosen = Setting(sync_ms=arguments.sync_ms or 0.0, works=tuple(arguments.works))
@@ -88,7 +90,8 @@ def main() -> None:
     elif arguments.sync_ms is not None:
         settings = tuple(replace(each, sync_ms=arguments.sync_ms) for each in ORDINARY_DISK)
     for whole in settings:
-        setting = replace(whole, works=tuple(work for work in whole.works if work in arguments.works))
+        works = [work for work in whole.works if needs_repeating(kept.get((str(whole), work), []))]
+        setting = replace(whole, works=tuple(work for work in works if work in arguments.works))
         if setting.works and arguments.setting in str(setting):
             is_plain = setting == Setting(nodes=setting.nodes, works=setting.works, systems=setting.systems)
             names = [
@@ -101,13 +104,15 @@ def main() -> None:
                     flush=True,
                 )
                 found.append(each)
-                save(arguments.json, everything + found, skipped)
-            everything += found
+                key = each.setting, each.work
+                rows[key] = less_disturbed(kept.get(key, []), [it for it in found if it.work == each.work])
+                save(arguments.json, rows, skipped)
             console.print(table(str(setting), found))
-    save(arguments.json, everything, skipped)
+    save(arguments.json, rows, skipped)
     for name, reason in skipped.items():
         console.print(f"SKIPPED {name}: {reason}")
-    console.save_svg(str(arguments.json.with_suffix(".svg")), title="millpond beside others")
+    if not arguments.again:  # the picture would have only the repeated rows
+        console.save_svg(str(arguments.json.with_suffix(".svg")), title="millpond beside others")
     if any(reason.startswith("FAILED") for reason in skipped.values()):
         raise SystemExit(1)
 

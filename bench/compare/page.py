@@ -1,6 +1,7 @@
 """Fills the tables of docs/about/benchmarks.md and the README from one run: `make figures`.
 
-The results are in `compare.json` and `targets.json`. A missing or disturbed result stops all of it.
+The results are in `compare.json` and `targets.json`. A missing result stops all of it, and a disturbed one is
+marked.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any, Final
 from bench import targets
 from bench.compare.settings import BACKFILL_SETTING, PUBLISHED_KEYED, PUBLISHED_UNKEYED, WORKS, Setting
 from bench.compare.systems import OURS, PEERS
+from bench.machine import hardware
 from bench.other_load import CORES_MAX
 from bench.targets import Target, two_digits
 
@@ -47,6 +49,8 @@ THROUGHPUT_TARGETS: Final = (
 """Records per second, the number of brokers, and the workload."""
 KEYED_RATE_MIN: Final = 2_000
 """Keyed records per second at which the latency target must hold."""
+DISTURBED: Final = "†"
+LEGEND: Final = f"{DISTURBED} Other processes used over {CORES_MAX} cores in every attempt at this result."
 Measured = Mapping[str, Any]
 Results = Mapping[tuple[str, str, str], Measured]
 """By setting, workload and system."""
@@ -62,7 +66,15 @@ def _title(work: str) -> str:
     return WORKS[work].title + "; median, p99" * WORKS[work].is_latency
 
 
+def _marked(shown: str, measured: Measured) -> str:
+    return f"{shown} {DISTURBED}" if measured["other_cores"] > CORES_MAX else shown
+
+
 def _figure(measured: Measured) -> str:
+    return _marked(_unmarked_figure(measured), measured)
+
+
+def _unmarked_figure(measured: Measured) -> str:
     if not median(measured["rounds"]):  # no rate met the latency limit
         return "not reached"
     shown = two_digits(median(measured["rounds"])) + WORKS[measured["work"]].unit
@@ -77,13 +89,15 @@ def _head(*cells: str) -> str:
     return f"{_row(*cells)}\n{_row(*['---'] * len(cells))}"
 
 
-def conditions(results: Results, machine: Mapping[str, Any]) -> Iterator[str]:
+def conditions(rows: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines that describe the machine."""
     built = "with" if machine["python_is_optimized"] else "without"
-    other_cores = max(each["other_cores"] for each in results.values())
-    yield f"Servers and clients shared {machine['cores']} virtual cores ({machine['model']})."
+    other_cores = max(each["other_cores"] for each in rows)
+    yield f"Servers and clients shared {hardware(machine)}."
     yield f"Python {machine['python']} was built {built} `--enable-optimizations`."
     yield f"Other processes used at most {other_cores:.2f} cores in any row."
+    if other_cores > CORES_MAX:
+        yield f"\n{LEGEND}"
 
 
 def compared(results: Results) -> Iterator[str]:
@@ -92,9 +106,9 @@ def compared(results: Results) -> Iterator[str]:
     systems = [system for system in (OURS, *PEERS) if system in versions]
     names = [system if system == OURS else f"{system} {versions[system]}" for system in systems]
 
-    def cells(setting: Setting, work: str, cell: Callable[[Measured], str] = _figure) -> list[str]:
+    def cells(setting: Setting, work: str, cell: Callable[[Measured], str] = _unmarked_figure) -> list[str]:
         found = [results.get((str(setting), work, system)) for system in systems]
-        return ["" if each is None else cell(each) for each in found]
+        return ["" if each is None else _marked(cell(each), each) for each in found]
 
     separator = ""
     for setting in PUBLISHED_UNKEYED:
@@ -128,42 +142,50 @@ def backfill(results: Results) -> Iterator[str]:
     found = [results[str(BACKFILL_SETTING), work, system] for system in systems]
     yield _head(CLUSTERS[BACKFILL_SETTING.nodes], *(KEYED_COLUMNS[system] for system in systems))
     yield _row(_title(work), *map(_figure, found))
-    yield _row(
-        "backfill throughput", *(f"{two_digits(each['backfill_mb_per_second'])} MB/s" for each in found)
-    )
+    rates = [_marked(f"{two_digits(each['backfill_mb_per_second'])} MB/s", each) for each in found]
+    yield _row("backfill throughput", *rates)
 
 
-def derived_targets(results: Results) -> Iterator[Target]:
-    """Yield the targets that the comparison has already measured."""
+def derived_targets(results: Results, on: str) -> Iterator[Target]:
+    """Yield the targets that the comparison has already measured, `on` this hardware."""
     for rate_min, nodes, work in THROUGHPUT_TARGETS:
         measured = _ours(results, Setting(nodes), work)
         is_met = median(measured["rounds"]) >= rate_min
+        asked = f"{rate_min:,} records/s on {CLUSTERS[nodes]}"
         yield Target(
-            f"{rate_min:,} records/s on {CLUSTERS[nodes]}", _figure(measured), WORKS[work].title, is_met
+            asked, _unmarked_figure(measured), WORKS[work].title, is_met, measured["other_cores"], on
         )
     limit = f"p99 below {WORKS['highest-rate'].p99_ms_max:g} ms"
     for nodes, cluster in CLUSTERS.items():
-        rate = median(_ours(results, Setting(nodes), "highest-rate")["rounds"])
+        measured = _ours(results, Setting(nodes), "highest-rate")
+        rate = median(measured["rounds"])
+        is_met = rate >= KEYED_RATE_MIN
         asked = f"{limit} at {KEYED_RATE_MIN:,} keyed records/s on {cluster}"
-        yield Target(asked, targets.up_to(rate), "end-to-end latency", rate >= KEYED_RATE_MIN)
+        yield Target(asked, targets.up_to(rate), "end-to-end latency", is_met, measured["other_cores"], on)
 
 
 def target_table(found: Sequence[Measured]) -> Iterator[str]:
     """Yield the lines of the table of targets."""
-    yield _head("target", "measured", "met", "method")
+    yield _head("target", "measured", "met", "hardware", "method")
     for each in found:
-        yield _row(each["asked"], each["measured"], "yes" if each["is_met"] else "**no**", each["how"])
+        verdict = "yes" if each["is_met"] else "**no**"
+        yield _row(each["asked"], _marked(each["measured"], each), verdict, each["hardware"], each["how"])
 
 
 def headlines(results: Results, machine: Mapping[str, Any], all_targets: Sequence[Measured]) -> Iterator[str]:
     """Yield the lines of the README's table, its machine, and the missed targets."""
     yield _head("", *CLUSTERS.values())
-    for title, work in HEADLINES:
-        yield _row(title, *(_figure(_ours(results, Setting(nodes), work)) for nodes in CLUSTERS))
-    missed = [f"{each['asked']} ({each['measured']})" for each in all_targets if not each["is_met"]]
+    rows = [
+        _row(title, *(_figure(_ours(results, Setting(nodes), work)) for nodes in CLUSTERS))
+        for title, work in HEADLINES
+    ]
+    yield from rows
+    missed = [f"{it['asked']} ({_marked(it['measured'], it)})" for it in all_targets if not it["is_met"]]
     yield ""
-    yield f"Brokers and clients shared {machine['cores']} virtual cores ({machine['model']})."
+    yield f"Brokers and clients shared {hardware(machine)}."
     yield f"Missed [targets](docs/about/benchmarks.md#targets): {'; '.join(missed) or 'none'}."
+    if any(DISTURBED in each for each in (*rows, *missed)):
+        yield f"\n{LEGEND}"
 
 
 def filled(page: str, name: str, lines: Iterator[str]) -> str:
@@ -174,29 +196,18 @@ def filled(page: str, name: str, lines: Iterator[str]) -> str:
     return re.sub(f"{re.escape(begin)}.*?{re.escape(end)}", lambda _: text, page, flags=re.DOTALL)
 
 
-def check_undisturbed(rows: Sequence[Measured]) -> None:
-    """Exit with a list of the rows during which other programs ran, if there are any."""
-    disturbed = {
-        each.get("asked") or f"{each['setting']}, {each['work']}": each["other_cores"]
-        for each in rows
-        if each["other_cores"] > CORES_MAX
-    }
-    if disturbed:
-        listed = "".join(f"\n  {cores:.2f} cores: {row}" for row, cores in disturbed.items())
-        raise SystemExit(f"Nothing was written, since other programs took over {CORES_MAX} cores:{listed}")
-
-
 def main() -> None:
     """Rewrite the generated tables."""
     report = json.loads(COMPARED.read_text())
     reached = json.loads(targets.FILE.read_text())
-    check_undisturbed([*report["measured"], *reached])
     results = {(each["setting"], each["work"], each["system"]): each for each in report["measured"]}
-    page = filled(PAGE.read_text(), "conditions", conditions(results, report["machine"]))
+    page = filled(
+        PAGE.read_text(), "conditions", conditions([*results.values(), *reached], report["machine"])
+    )
     page = filled(page, "keyed", keyed(results))
     page = filled(page, "backfill", backfill(results))
     page = filled(page, "compared", compared(results))
-    all_targets = [*map(asdict, derived_targets(results)), *reached]
+    all_targets = [*map(asdict, derived_targets(results, hardware(report["machine"]))), *reached]
     page = filled(page, "targets", target_table(all_targets))
     readme = filled(README.read_text(), "figures", headlines(results, report["machine"], all_targets))
     PAGE.write_text(page)

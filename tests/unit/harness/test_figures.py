@@ -1,29 +1,28 @@
-"""`make figures` publishes only an undisturbed run, and its searches converge."""
+"""`make figures` keeps good rows, repeats and marks disturbed ones, and its searches converge."""
 
 import itertools
 import json
+import sys
+from dataclasses import asdict
 
 import pytest
 
-from bench import other_load
+from bench import other_load, targets
+from bench.compare import __main__ as compare
 from bench.compare import page, searches
 from bench.compare.settings import PUBLISHED, WORKS, Setting
-
-
-def test_one_disturbed_row_keeps_all_figures_from_the_manual(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    rows = [
-        {"setting": "1 node", "work": work, "other_cores": cores}
-        for work, cores in [("each", 0.01), ("read", 0.4)]
-    ]
-    (tmp_path / "compare.json").write_text(json.dumps({"measured": rows}))
-    (tmp_path / "targets.json").write_text("[]")
-    with pytest.raises(SystemExit, match=r"Nothing was written.*\n  0.40 cores: 1 node, read$"):
-        page.main()
+from bench.compare.turns import Measured
+from bench.targets import Target
 
 
 @pytest.mark.parametrize(
-    ("loads", "expected"), [([0.0], (1, 0.0)), ([0.4, 0.05], (2, 0.05)), ([0.4, 0.3, 0.2, 0.0], (3, 0.2))]
+    ("loads", "expected"),
+    [
+        ([0.0], (1, 0.0)),
+        ([0.4, 0.05], (2, 0.05)),
+        ([0.4, 0.3, 0.2, 0.0], (3, 0.2)),
+        ([0.4, 0.2, 0.3], (2, 0.2)),
+    ],
 )
 def test_only_a_disturbed_row_is_repeated_and_at_most_twice(monkeypatch, loads, expected):
     remaining = iter(loads)
@@ -66,10 +65,10 @@ def run(tmp_path, monkeypatch):
     }
 
 
-def publish(run):
+def publish(run, *reached):
     machine = {"cores": 2, "model": "CPU", "python": "3", "python_is_optimized": True}
     page.COMPARED.write_text(json.dumps({"measured": [*run.values()], "machine": machine}))
-    page.targets.FILE.write_text("[]")
+    page.targets.FILE.write_text(json.dumps([*map(asdict, reached)]))
     page.main()
 
 
@@ -104,3 +103,79 @@ def test_an_incomplete_run_changes_no_page(run):
     with pytest.raises(SystemExit):
         publish(run)
     assert (page.PAGE.read_text(), page.README.read_text()) == before
+
+
+def test_a_disturbed_row_is_published_with_a_mark_and_no_other_row_is(run):
+    publish(run)
+    marks_before = page.PAGE.read_text().count(page.DISTURBED)
+    assert [page.LEGEND in path.read_text() for path in (page.PAGE, page.README)] == [False, False]
+    run[str(Setting(3)), "columns", "millpond"] |= {"rounds": [777_000], "other_cores": 0.4}
+    publish(run)
+    marked = f"780,000/s {page.DISTURBED}"
+    assert [row[1] for row in rows_with(page.PAGE, "780,000/s")] == [marked, marked]  # also as a target
+    assert page.PAGE.read_text().count(page.DISTURBED) == marks_before + 3  # with the legend
+    assert len(rows_with(page.README, marked)) == 2
+    assert [page.LEGEND in path.read_text() for path in (page.PAGE, page.README)] == [True, True]
+
+
+def test_each_target_has_its_hardware_and_a_missed_one_is_shown_as_missed(run):
+    run[str(Setting(3)), "columns", "millpond"]["rounds"] = [600_000]
+    publish(run, Target("quick", "at 7/s", "how", is_met=False, other_cores=0.4, hardware="an abacus"))
+    assert rows_with(page.PAGE, "600,000/s")[-1][2:4] == ["**no**", "2 virtual cores (CPU)"]
+    assert rows_with(page.PAGE, "at 7/s")[0][1:4] == [f"at 7/s {page.DISTURBED}", "**no**", "an abacus"]
+    assert len(rows_with(page.README, f"quick (at 7/s {page.DISTURBED})")) == 1
+
+
+def compare_with(monkeypatch, result, loads, *flags):
+    """Run `bench.compare` with made-up results. Return the works that it measures, and the saved results."""
+    measured = []
+
+    def measure(setting, names, *_):
+        for work in setting.works:
+            measured.append(work)
+            for name in names:
+                yield Measured(str(setting), work, name, "1", [result], 1, 1, 1, 1, loads[work], [1], [])
+
+    monkeypatch.setattr(compare, "measure", measure)
+    command = ["compare", "--nodes", "1", "--systems", "millpond", "Kafka", "--works", *loads, *flags]
+    monkeypatch.setattr(sys, "argv", command)
+    compare.main()
+    saved = json.loads(page.COMPARED.read_text())["measured"]
+    return measured, [(each["work"], *each["rounds"]) for each in saved]
+
+
+def test_a_second_pass_measures_only_disturbed_and_missing_rows_and_keeps_the_better(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    compare_with(monkeypatch, 1, {"each": 0.0, "read": 0.4, "jobs": 0.2})
+    loads = {"each": 0.0, "read": 0.0, "jobs": 0.3, "columns": 0.0}
+    measured, saved = compare_with(monkeypatch, 2, loads, "--again")
+    assert measured == ["read", "jobs", "columns"]
+    assert saved[::2] == saved[1::2] == [("each", 1), ("read", 2), ("jobs", 1), ("columns", 2)]
+    assert compare_with(monkeypatch, 3, loads)[0] == [*loads]
+
+
+def test_a_second_pass_does_not_mix_two_machines(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    compare_with(monkeypatch, 1, {"each": 0.4})
+    before = page.COMPARED.read_text()
+    monkeypatch.setattr(compare, "machine", lambda: {"model": "an abacus"})
+    with pytest.raises(SystemExit):
+        compare_with(monkeypatch, 2, {"each": 0.0}, "--again")
+    assert page.COMPARED.read_text() == before
+
+
+def test_a_second_pass_repeats_only_disturbed_targets(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    numbers, loads = itertools.count(1), iter([0.0, 0.4, 0.0])
+
+    async def work():
+        return [Target("asked", str(next(numbers)), "how", is_met=True)]
+
+    monkeypatch.setattr(targets, "WORKS", {"quiet": work, "noisy": work})
+    monkeypatch.setattr(targets, "undisturbed", lambda measure: (measure(), next(loads)))
+    for flags in [], ["--again"]:
+        monkeypatch.setattr(sys, "argv", ["targets", *flags])
+        targets.main()
+    saved = json.loads(targets.FILE.read_text())
+    assert [(each["measured"], each["other_cores"]) for each in saved] == [("1", 0.0), ("3", 0.0)]
+    assert all(each["hardware"] for each in saved)
