@@ -22,7 +22,12 @@ from weakref import WeakSet
 import grpc.aio
 
 import millpond
+import millpond._api.processing
+import millpond.group_consumer
 import millpond.mirror
+import millpond.table
+import millpond.tasks._schedules
+import millpond.tasks.context
 import millpond.worker
 from millpond._platform import system
 from millpond._platform.background import Tasks
@@ -147,7 +152,10 @@ class _AlwaysEmpty(WeakSet[Any]):
 
 
 def _using(library: ModuleType) -> list[ModuleType]:
-    """The modules of the SDK that import it, but for those that ask what the real process is like."""
+    """The modules of the SDK that import it, but for those that ask what the real process is like.
+
+    Only loaded modules are found, so this file imports those that the SDK loads on first use.
+    """
     return [
         module
         for name, module in sys.modules.items()

@@ -41,6 +41,8 @@ def import_sdk() -> None:
     with loading():
         for name in ("client", "sync", "admin", "tasks", "tasks.worker", "tasks.backends.cluster"):
             import_module(f"millpond.{name}")
+        for name in ("_api.processing", "group_consumer", "table", "worker"):  # loaded on first use
+            import_module(f"millpond.{name}")
 
 
 def import_command() -> None:

@@ -20,7 +20,11 @@ def shows_options_of(*made: str) -> Callable[[F], F]:
     The method then rejects any other option. `made` has the classes' dotted names. They are imported when the
     method is first called or inspected.
     """
-    return lambda method: with_checked_options(cast("F", _Forwarding(method, made)))
+
+    def show(method: F) -> F:
+        return with_checked_options(cast("F", _Forwarding(method, made)))
+
+    return show
 
 
 class _Forwarding:

@@ -42,8 +42,9 @@ _CLASSES: Final[Mapping[int, type[MillpondError]]] = types.MappingProxyType(
 
 
 @cache
-def _fact_types(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
-    """The facts of an error class by name: the type of each, and whether it is required."""
+def _fact_types(number: int) -> Mapping[str, tuple[Any, bool]]:
+    """The facts of the error with this number, by name: the type of each, and whether it is required."""
+    cls = _CLASSES[number]
     hints = typing.get_type_hints(cls)
     return {
         field.name: (hints[field.name], field.default is dataclasses.MISSING)
@@ -65,7 +66,7 @@ def error_of(detail: errors_pb2.ErrorDetail) -> MillpondError:
     return cls(
         **{
             name: _parse_fact(kind, facts.get(name), detail.message)
-            for name, (kind, required) in _fact_types(cls).items()
+            for name, (kind, required) in _fact_types(detail.code).items()
             if required or name in facts
         }
     )
