@@ -26,6 +26,12 @@ UNNEEDED = (
     "millpond_broker",
 )
 ENQUEUE = """
+import gc
+
+def settings():
+    return gc.isenabled(), gc.get_threshold(), gc.get_freeze_count()
+
+before = settings()
 from millpond.tasks import App
 
 @App(sys.argv[1], timeout=60).task
@@ -33,28 +39,18 @@ def echo(number: int) -> int:
     return number
 
 echo.enqueue(1)
+assert settings() == before
 """
 PRODUCE = """
 from millpond.cli import main
 
 assert main(["produce", sys.argv[1]]) == 0
 """
-AROUND = """
-import gc, sys
-
-def settings():
-    return gc.isenabled(), gc.get_threshold(), gc.get_freeze_count()
-
-before = settings()
-{}
-assert settings() == before
-print(*sys.modules)
-"""
 
 
 def loaded_by(program, cluster, name) -> list[str]:
     printed = subprocess.check_output(
-        [sys.executable, "-c", AROUND.format(program), name],
+        [sys.executable, "-c", f"import sys\n{program}\nprint(*sys.modules)", name],
         input="hello\n",
         text=True,
         env=os.environ | {"MILLPOND_BOOTSTRAP": cluster.bootstrap},

@@ -1,7 +1,6 @@
-"""Speeds up the imports with which a broker or a gateway begins. They take most of its start-up time.
+"""Speeds up the imports with which a broker, a gateway or `millpond produce` starts.
 
-This is no format. It is in `wire` because both the broker (`__main__`, `app`) and the SDK's commands `broker`
-and `gateway` need it.
+They take most of its start-up time.
 """
 
 from __future__ import annotations

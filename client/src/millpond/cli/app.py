@@ -9,11 +9,13 @@ import inspect
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from importlib import import_module
 from typing import Any, Final
 
 import click
 
+from millpond._platform.loading import loading
 from millpond.cli import COMMANDS, COMPLETION_VARIABLE, FAILED, INTERRUPTED, USAGE_ERROR
 from millpond.cli.celery_habits import advice_for
 from millpond.cli.hints import described
@@ -35,7 +37,9 @@ class Root(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command: click.Command = import_module(f"millpond.cli.commands.{cmd_name}").command
+        # Scripts run `produce` once for each record, and it runs no code of users.
+        with loading() if cmd_name == "produce" else nullcontext():
+            command: click.Command = import_module(f"millpond.cli.commands.{cmd_name}").command
         return command
 
 

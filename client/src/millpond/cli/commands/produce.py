@@ -25,6 +25,7 @@ from millpond.cli.sending import BadInput, SendCounts, Sender, stream
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common_with, with_client
 from millpond.cli.streams import Source
 from millpond.cli.values import Seconds, headers_of, separator_of
+from millpond.converter import JsonConverter
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.errors import MillpondError, UnknownPartition
 
@@ -190,8 +191,6 @@ def _produce(
     with _open_input(file) as fd:
 
         async def work(client: Client) -> None:
-            from millpond.converter import JsonConverter  # noqa: PLC0415 - the help needs no SDK
-
             await _check_topic(client, topic, where["partition"])
             encode = partial(JsonConverter(client).from_json, topic)
             progress = InputBar(fd)
