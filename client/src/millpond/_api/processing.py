@@ -21,9 +21,10 @@ from millpond._core.worker.messages import Message, Verdict
 from millpond._platform.background import Tasks
 from millpond._runner.job import finished, is_asynchronous, needs_awaiting
 from millpond._transactions.offsets import ConsumerPart
-from millpond._transactions.parts import AnyProducer, AnyWorker, find_part, part_of
+from millpond._transactions.parts import AnyProducer, AnyWorker, WorkerPart, find_part, part_of
 from millpond._transactions.steps import steps_of
 from millpond.changes import Changes
+from millpond.consumer import Consumer
 from millpond.transaction import Transaction
 from millpond.wire.errors import (
     ClientClosed,
@@ -47,6 +48,11 @@ RUN_AGAIN_SECONDS: Final = 30.0
 """How long an open transaction waits for a handler that has to run again. After that, the handler's job goes
 into a later transaction.
 """
+GATHER_SHARE: Final = 0.1
+"""If jobs became ready during a commit, the next one waits for this share of that commit's duration. The
+successors of the committed jobs can then join. Otherwise two groups would take turns, with twice the commits.
+"""
+GATHER_SECONDS_MAX: Final = 0.02
 FAILURES_MAX: Final = 10
 """How many of a group's transactions the cluster may abort in a row before the error is raised."""
 AGAIN_SECONDS: Final = 0.5
@@ -120,6 +126,18 @@ async def _catch_up_tables(transaction: Transaction) -> None:
     """
     for table in steps_of(transaction).tables():
         await table.catch_up(None)
+
+
+async def process(
+    producer: AnyProducer, source: Consumer[Any, Any] | AnyWorker, handler: Handler, max_records: int | None
+) -> None:
+    """Run the asyncio `Producer.process`."""
+    if isinstance(source, Consumer):
+        await process_records(producer, source, handler, source.poll, on_loop, max_records=max_records)
+    elif find_part(source, WorkerPart) is None or max_records is not None:
+        raise TypeError("process() takes a consumer, or a worker without max_records=")
+    else:
+        await process_messages(producer, source, handler)
 
 
 # --- groups ---------------------------------------------------------------------------------------------
@@ -337,6 +355,7 @@ class _JobCommitter:
                 and not (jobs[0].is_alone or self._ready[0].is_alone)
             ):
                 jobs.append(self._ready.popleft())
+            began = self._loop.time()
             try:
                 await self._commit(jobs)
             except Exception as error:  # includes errors of serializers, which count as a job's failure
@@ -348,6 +367,8 @@ class _JobCommitter:
             else:
                 for job in jobs:
                     job.resolve(None)
+                if 0 < len(self._ready) < RECORDS_TOGETHER:
+                    await asyncio.sleep(min(GATHER_SHARE * (self._loop.time() - began), GATHER_SECONDS_MAX))
 
     async def _commit(self, jobs: list[_Job]) -> None:
         """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""
