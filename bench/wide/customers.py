@@ -59,7 +59,7 @@ def customer_jobs(stage: Stage, size: int) -> None:
     """Jobs take orders, change them in steps and send them on. One customer is paused and erased."""
     app, shipped = App("shop", bootstrap=stage.cluster.bootstrap, timeout=WAIT_SECONDS), list[Order]()
 
-    async def ship(customer: int, order: Order) -> Order:  # noqa: ARG001 - it selects the order and the erasure
+    async def ship(customer: int, order: Order) -> Order:
         shipped.append(order)
         return order
 

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from millpond.admin import Erasure
+from millpond.tasks._values.classes import name_of_class
 from tests.architecture.rules import within
 
 pytestmark = [pytest.mark.everyday, pytest.mark.new_interpreter]
@@ -71,3 +73,9 @@ def test_the_command_produce_loads_no_consumer_worker_or_admin_client(millpond_c
     loaded = loaded_by(PRODUCE, millpond_cluster, topic)
     assert [name for name in loaded if within(name, (*UNNEEDED, "millpond.tasks"))] == []
     assert len(loaded) <= 235
+
+
+def test_a_caller_finds_the_class_of_a_result_from_the_admin_client():
+    name = name_of_class(Erasure)
+    program = f"from millpond.tasks._values.classes import class_named; print(class_named({name!r}).__name__)"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["Erasure"]

@@ -14,7 +14,7 @@ from millpond._serde.typed_json import TaskJson
 from millpond.errors import InvalidRecord
 from millpond.tasks._values import storing
 from millpond.tasks._values.classes import Unstorable
-from tests.unit.sdk.serde.test_plain_values import CAT, LEAVES, Size, draw
+from tests.support.builders.values import CAT, LEAVES, Size, draw
 
 
 class Line(pydantic.BaseModel):

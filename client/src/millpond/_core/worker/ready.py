@@ -102,7 +102,7 @@ class Ready:
     def extend(self, messages: list[Message[Any, Any]], lease: Lease) -> None:
         """Add messages of one lease in an ordered partition. They overtake the unordered ones in parts."""
         self.may_expire = self.may_expire or {*map(attrgetter("expires_at"), messages)} != {None}
-        self.made += messages
+        self.made.extend(messages)
         self._count_in(len(messages), lease)
 
     def fill(self) -> None:

@@ -16,6 +16,7 @@ from uuid import UUID
 from msgspec import Raw, Struct, json
 from msgspec.structs import force_setattr
 
+from millpond._platform.deferred_imports import importing
 from millpond._serde.fields import is_base_model
 from millpond._serde.models import is_model, is_pydantic
 from millpond._serde.strings import is_string_like, is_url
@@ -65,8 +66,11 @@ def name_of_class(kind: type) -> str:
 
 
 def class_named(name: str) -> type:
-    """Find a class without importing anything, since the name comes from stored data. Raises ClassMissing."""
+    """Find a class. Only the SDK is imported, since the name comes from stored data. Raises ClassMissing."""
     module, _, path = name.partition(":")
+    if module.startswith("millpond.admin"):
+        with importing:
+            import millpond.admin  # noqa: F401, PLC0415 - callers load it on first use
     moved = (public for former, public in _FORMER_MODULES.items() if module.startswith(former))
     found: object = sys.modules.get(module) or sys.modules.get(next(moved, ""))
     for part in path.split("."):

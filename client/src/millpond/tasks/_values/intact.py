@@ -7,7 +7,7 @@ other values.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -21,7 +21,9 @@ from millpond._serde.fields import has_fields, parts_of
 from millpond.tasks._values.shape import Shape
 
 _LEAVES: Final = frozenset((str, int, float, bool, type(None), bytes, Decimal, UUID, date, timedelta))
-_is_model: Final = lru_cache(maxsize=1024)(lambda kind: hasattr(kind, "__pydantic_root_model__"))
+_is_model: Final[Callable[[Any], bool]] = lru_cache(maxsize=1024)(
+    lambda kind: hasattr(kind, "__pydantic_root_model__")
+)
 
 
 class NotIntact(Exception):

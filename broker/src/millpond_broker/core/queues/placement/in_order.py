@@ -306,11 +306,11 @@ class InOrder(Deferring):
         if end <= start:
             return 0
         for offset in range(start, end):
-            line = self._lines.add(offset, key, size_bytes)
+            self._lines.add(offset, key, size_bytes)
             self._admitted.add(offset)
-        if line.offered + end - start == len(
-            line.free
-        ):  # otherwise an earlier record still waits for its offer
+        line = self._lines.by_key[key]
+        is_behind_unoffered = line.offered + end - start < len(line.free)
+        if not is_behind_unoffered:
             self._by_key.offer(line)
         return end - start
 
