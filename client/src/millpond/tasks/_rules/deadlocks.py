@@ -7,6 +7,7 @@ while a child waits for a lock, and `waiting` while a body waits for a result.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -30,6 +31,8 @@ from millpond.tasks._rules.port import ROUNDS_MAX, Port
 from millpond.wire.errors import MillpondError
 from millpond.wire.jobs import JOB, LINE
 
+LOANS_MAX: Final = 3
+"""How often a search tries to break one cycle by lending a turn again, before it cancels a child."""
 READS_MAX: Final = 100_000
 """The most jobs and lines that one search reads, and the most cycles that one step breaks."""
 NOTE_MS: Final = 10_000
@@ -191,12 +194,14 @@ async def resolve(port: Port, parent: str, children: Sequence[str]) -> None:
     """Break each cycle through these children. Of its children that wait for a line, the youngest is
     cancelled, so that concurrent searches choose the same. Its siblings in that line are cancelled with it.
     """
+    loans = Counter[tuple[str, ...]]()
     for _ in range(READS_MAX):
         cycle = await _find(port, parent, children, follows_notes=False)
         waiting = [status for status in cycle.statuses if _needed_line(status)]
         if not waiting:
             return
-        if await _lend_again(port, cycle.statuses):
+        loans[ids := tuple(cycle.ids)] += 1
+        if loans[ids] <= LOANS_MAX and await _lend_again(port, cycle.statuses):
             continue
         victim = max(map(_rank, waiting))
         reason = f"{_described(cycle)}. Take the values in the same order in all jobs, or enqueue the child"
