@@ -45,6 +45,8 @@ class Owners(MemoryOwner):
         partitions = world.random.choice([1, PARTITIONS, PARTITIONS])
         self.partition_of = lambda key: zlib.crc32(key.encode()) % partitions
         self.keys.is_local = lambda key: self.partition_of(key) == self._partition
+        has_depth = world.variants.random() < 0.3
+        self.keys.may_reject = lambda _lane: has_depth
         world.start(self._keep_time())
 
     def catch_up(self):

@@ -34,6 +34,8 @@ class World:
 
     def __init__(self, seed, trace=None):
         self.random = random.Random(seed)
+        self.variants = random.Random(f"variants {seed}")
+        """Chooses among the paths that the product has for the same work."""
         self.clock = Clock(START_MS)
         self.port = MemoryPort(self.clock, None)
         self.fault_rate = self.random.choice([0.004, 0.015, 0.04])

@@ -123,6 +123,12 @@ class Lanes:
             raise UnknownTopic(topic=name)
         return image.topics[topic_id]
 
+    def may_reject(self, lane: str) -> bool:
+        """Whether a lane is missing or has a `depth`. Only the leader of its partition knows if it is full."""
+        image = self._image()
+        topic = image.topics.get(image.topic_ids.get(self.name_of(lane), b""))
+        return topic is None or any(queue.depth or queue.depth_per_key for queue in topic.queues.values())
+
     # --- producing --------------------------------------------------------------------------------------
 
     async def produce(self, request: Produce) -> str:

@@ -62,6 +62,7 @@ class PartitionJobs:
             keys.read_log,
             home=name_of_id(keys.partition.topic_id),
             value_bytes_max=self._value_bytes_max,
+            may_reject=lanes.may_reject,
             log_start=lambda: keys.partition.leading()[0].log_start,
             is_cached=keys.partition.is_cached,
             is_local=self.is_local,

@@ -66,6 +66,7 @@ class JobRecords:
         *,
         home: str = "",
         value_bytes_max: Callable[[], int] = lambda: VALUE_BYTES_CEILING,
+        may_reject: Callable[[str], bool] = lambda _lane: True,
         log_start: Callable[[], int],
         is_cached: IsCached,
         is_local: Callable[[str], bool],
@@ -73,12 +74,14 @@ class JobRecords:
         check_space: CheckSpace,
     ) -> None:
         """`no_room` returns the error to raise if the index has a share of the keys that it may. The owner's
-        `Partition` describes `home`, `value_bytes_max` and `is_local`.
+        `Partition` describes `home`, `value_bytes_max`, `may_reject` and `is_local`. A directory keeps the
+        default of `may_reject`, because its owner may exit with the caller.
         """
         self.keys: Final = keys
         self.index: Final = keys.jobs
         self.home: Final = home
         self.value_bytes_max: Final = value_bytes_max
+        self.may_reject: Final = may_reject
         self.is_local: Final = is_local
         self.check_space: Final = check_space
         self._read = read

@@ -148,7 +148,7 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     `home` is another topic comes from a backup (rule J7).
     """
     is_refusable: bool = False
-    """Whether the caller still waits for the first message, and a refusal of that removes the job."""
+    """Whether the queue may still reject the first message, which removes the job. Its caller waits."""
     wake_ms: int | None = None
     """When a job that is asleep gets its message. None: only when something wakes it."""
     trace: tuple[str, str] | None = None

@@ -10,10 +10,10 @@ import pytest
 from millpond._jobs import host as job_owner
 from millpond._jobs.call import Options, TaskInfo, call_of
 from millpond._jobs.host import JobOwner
-from millpond._jobs.owner.commands import Accepted, CountJobs, Enqueue, Later, Refused, _Command
+from millpond._jobs.owner.commands import Accepted, Cancel, CountJobs, Enqueue, Later, Refused, _Command
 from millpond._jobs.ownership import Request
 from millpond._jobs.selection import Selection
-from millpond._jobs.status import JOB, status_in
+from millpond._jobs.status import JOB, View, status_in
 from millpond.errors import BrokerNotReady, InvalidRequest, QueueFull, StorageFailed
 from millpond.tasks._steps.turns import let_others_run
 from millpond.tasks.backends._memory_owner import MemoryKeys, MemoryOwner
@@ -72,6 +72,38 @@ async def test_nothing_is_produced_or_answered_before_the_commit(host):
     host.commit.set_result(None)
     assert await asking == [Accepted("job", is_new=True)]
     assert host.produced == [host.status("job").call.token]
+
+
+async def test_a_job_that_its_queue_cannot_reject_is_accepted_with_its_record(host):
+    """Rule J3."""
+    host.keys.may_reject = lambda _lane: False
+    host.produce = lambda _: asyncio.Event().wait()
+    asking = host.enqueue("job")
+    await until(lambda: host.status("job"))
+    assert not asking.done()
+    host.commit.set_result(None)
+    assert await asking == [Accepted("job", is_new=True)]
+    assert View(host.status("job")).state == "queued"
+    assert not host.status("job").is_tentative
+
+
+async def test_a_job_that_is_cancelled_before_its_message_arrives_leaves_no_message(host):
+    """Rule J3."""
+    host.keys.may_reject = lambda _lane: False
+    host.commit.set_result(None)
+    produce, may_arrive = host.produce, asyncio.Event()
+
+    async def produce_later(request):
+        await may_arrive.wait()
+        return await produce(request)
+
+    host.produce = produce_later
+    await host.enqueue("job")
+    cancelling = asyncio.ensure_future(host.owner.ask([Cancel("job")]))
+    await until(lambda: host.status("job").is_final)
+    may_arrive.set()
+    await cancelling
+    assert [message.place for message in host.port.messages.values()] == ["settled"]
 
 
 async def test_a_produce_request_whose_outcome_is_unknown_is_repeated_with_a_new_token(host):

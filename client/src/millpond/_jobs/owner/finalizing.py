@@ -42,6 +42,7 @@ from millpond._jobs.owner.records import (
     with_owned,
     with_ticket_after_end,
     without_message,
+    without_pending_message,
     woken,
 )
 from millpond._jobs.owner.steps import Steps, may_have_history
@@ -85,7 +86,8 @@ def end(change: Change, status: Status) -> Status:
     status = replace(status, withdraw_ms=None)
     if status.is_plain:
         return save(change, status)
-    status = with_owned(with_ticket_after_end(status), wake_ms=None, stage="sent", is_refusable=False)
+    status = without_pending_message(with_ticket_after_end(status))
+    status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
     if status.has_waiting_edit:  # the edit must not wait for a worker's clock
         status = replace(status, finished_ms=min(status.finished_ms or 0, change.now_ms))
     if may_have_history(status) and (steps := Steps.of(change, status)).exists:

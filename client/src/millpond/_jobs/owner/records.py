@@ -162,12 +162,23 @@ def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status
     """Give a job this call, and let its current message count no longer. `discards`: the owner also has to
     take that message out of its queue, because no worker is about to settle it.
     """
+    if discards:
+        status = without_pending_message(status)
     stale = owned_of(status).stale
     if discards and status.has_message:
         stale = (*stale, message_name(status))
     status = with_owned(status, stage="asleep", wake_ms=None, token="", place="", stale=stale)
     call = replace(call, token=NO_MESSAGE, claim=None)
     return replace(status, call=call, phase="held", holder=None, has_begun=False)
+
+
+def without_pending_message(status: Status) -> Status:
+    """Make the owner discard a message that the job's call does not name yet, but its queue may have."""
+    owned = owned_of(status)
+    if not owned.token or status.has_message:
+        return status
+    message = message_name(replace(status, call=replace(status.call, token=owned.token)))
+    return with_owned(status, token="", place="", stale=(*owned.stale, message))
 
 
 def to_be_produced(change: Change, status: Status) -> Status:

@@ -111,6 +111,9 @@ class MemoryKeys:
     def is_local(self, _key: str) -> bool:
         return True
 
+    def may_reject(self, _lane: str) -> bool:
+        return True  # nothing is gained by responding before the message is in its queue
+
     def check_space(self, size_bytes: int, need: Need) -> None:
         """Memory has no reserve."""
 
