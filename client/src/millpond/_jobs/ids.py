@@ -48,10 +48,14 @@ def beside_line(job: str, order: str) -> str:
     return placed(job[:-2], partition_for((LINE + order).encode(), STATE_PARTITIONS))
 
 
-def beside_members(batch: str) -> str:
+def beside_members(batch: str, order: str = "") -> str:
     """Change the new id of a batch so that its continuation shares a partition with its first members. One
-    owner then stores a member's end and counts it in one batch.
+    owner then stores a member's end and counts it in one batch. With an `order`, its line is there too.
     """
+    if order:
+        number = int(batch[:30], 16)
+        shift = (partition_for((LINE + order).encode(), STATE_PARTITIONS) - number - 1) % STATE_PARTITIONS
+        batch = f"{number + shift:030x}"
     return placed(batch[:30], (int(batch[:30], 16) + 1) % STATE_PARTITIONS)
 
 

@@ -70,6 +70,8 @@ class Request(Struct, frozen=True, omit_defaults=True):
     """The value of the header `baggage`. It is a field of its own, since older versions take only a pair."""
     watcher: Watcher | None = None
     """The job that is to be told of this job's end."""
+    after: tuple[str, str] | None = None
+    """The ids of a job and of its request, if that job has to join its line first (rule J21)."""
     found: str = ""
     """The job that already stands for this call, from a time when a legacy SDK sent the same call."""
 
@@ -124,6 +126,8 @@ class Ticket(Struct, frozen=True, omit_defaults=True):
     """Whether the job has kept this ticket through a failure (rule J28)."""
     revision: int = 0
     """The latest `Line.revision` that the job has heard of or asked for. An older `Turn` does not count."""
+    after: tuple[str, str] | None = None
+    """While it is joining: a job of the same owner that has to join first, and the id of that job's ticket."""
 
 
 class Owned(Struct, frozen=True, omit_defaults=True):

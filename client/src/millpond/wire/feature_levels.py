@@ -20,6 +20,8 @@ ERASURES_LEVEL: Final = 28
 """The records of keys can be erased (rule E1)."""
 REDRIVE_MARKS_LEVEL: Final = 28
 """An ordered queue stores which messages were redriven (rule Q10)."""
+BUSY_LINES_LEVEL: Final = 28
+"""A request can have several jobs of an order value (rule J21)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

@@ -76,7 +76,9 @@ class _Command(Struct, frozen=True, omit_defaults=True, tag_field="command", tag
 
 
 class Enqueue(_Command, frozen=True):
-    """Make a job, or find the one that has its id, its unique key or its debounce."""
+    """Make a job, or find the one that has its id, its unique key or its debounce. The answer is Unknown if
+    the owner cannot place the job behind the one in `request.after`.
+    """
 
     call: TaskCall
     request: Request
@@ -445,6 +447,8 @@ class Join(_LineCommand, frozen=True):
     """Add a job's ticket at the end of a line. `revision` is that of the ticket."""
 
     revision: int = 0
+    after: str = ""
+    """A ticket that the line must already have. Otherwise nothing changes, and the answer is Unknown."""
 
 
 class Leave(_LineCommand, frozen=True):
@@ -545,7 +549,7 @@ class Later(_Answer, frozen=True):
 
 
 class Unknown(_Answer, frozen=True):
-    """The job has no record."""
+    """The owner lacks a job's record, or a ticket, that the command depends on."""
 
 
 class Unconverted(_Answer, frozen=True):

@@ -187,7 +187,8 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
 
 def joining(call: TaskCall, ticket: Ticket) -> Send:
     """Return the effect that makes sure that a job's line has its ticket."""
-    return Send((Join(call.id, ticket.line, ticket.id, ticket.revision),))
+    after = ticket.after[1] if ticket.after and ticket.state == "joining" else ""
+    return Send((Join(call.id, ticket.line, ticket.id, ticket.revision, after),))
 
 
 def counts_for(status: Status, watcher: Watcher) -> bool:

@@ -257,7 +257,8 @@ def _tick(change: Change, tick: Tick) -> None:
     if status.has_message:  # the only timer of such a job is its time to live
         finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
     elif status.awaited_line:  # as above
-        finalizing.end(change, status.ended("expired", change.now_ms))
+        if not finalizing.is_undecided(status):  # later jobs of its request rely on its joining (rule J21)
+            finalizing.end(change, status.ended("expired", change.now_ms))
     elif status.is_suspended:
         save(change, woken(change, status))
     else:
@@ -398,6 +399,8 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
             return
         case c.Free():
             save(change, with_owned(status, grant=""))
+        case c.Join() if isinstance(answer, c.Unknown):
+            ordering.join_rejected(change, status)
         case c.Join() | c.Leave() | c.Reclaim():
             save(change, ordering.after_answer(status, command))
         case c.MemberEnded():

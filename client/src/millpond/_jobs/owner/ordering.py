@@ -18,7 +18,18 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import encode
 from millpond._jobs.owner.change import Change, Write
-from millpond._jobs.owner.commands import Answer, Done, Halted, Join, Later, Leave, Reclaim, Turn, Vacated
+from millpond._jobs.owner.commands import (
+    Answer,
+    Done,
+    Halted,
+    Join,
+    Later,
+    Leave,
+    Reclaim,
+    Turn,
+    Unknown,
+    Vacated,
+)
 from millpond._jobs.owner.effects import Effect, Send
 from millpond._jobs.owner.records import load, owned_of, save, to_be_produced, with_owned
 from millpond._jobs.ownership import Ticket
@@ -133,8 +144,10 @@ def effects_of_line(change: Change, key: str, *, is_check: bool) -> list[Effect]
     return [_turn_of(line)]
 
 
-def join(change: Change, command: Join) -> None:
+def join(change: Change, command: Join) -> Answer:
     """Add a ticket at the end of its line, unless the line has it."""
+    if command.after and not change.has(_link_key(command.after)):  # it has not come yet, or has left
+        return Unknown()
     line = stored = read_line(change, command.key)
     if command.revision > line.revision:  # its job has failed or was retried
         line = replace(line, revision=command.revision, is_told=False)
@@ -144,6 +157,19 @@ def join(change: Change, command: Join) -> None:
         line = replace(line, is_told=False)
     if line != stored:
         write_line(change, command.key, line)
+    return Done()
+
+
+def join_rejected(change: Change, status: Status) -> None:
+    """Let a job join unconditionally once its predecessor has joined, since that one may have left again."""
+    ticket = owned_of(status).ticket
+    assert ticket is not None, "the command follows from the ticket"
+    assert ticket.after is not None, "no other ticket is rejected"
+    job, name = ticket.after
+    predecessor = load(change, job)
+    earlier = None if predecessor is None else owned_of(predecessor).ticket
+    if earlier is None or (earlier.id, earlier.state) != (name, "joining"):
+        save(change, with_owned(status, ticket=replace(ticket, after=None)))
 
 
 def leave(change: Change, command: Leave) -> None:
@@ -212,7 +238,7 @@ def after_answer(status: Status, command: Join | Leave | Reclaim) -> Status:
     owned = owned_of(status)
     if isinstance(command, Join):
         assert owned.ticket is not None, "the command follows from the ticket"
-        return with_owned(status, ticket=replace(owned.ticket, state="waiting"))
+        return with_owned(status, ticket=replace(owned.ticket, state="waiting", after=None))
     others = [ticket for ticket in owned.spent_tickets if ticket.id != command.ticket]
     if isinstance(command, Reclaim):
         others += [Ticket(it.line, it.id) for it in owned.spent_tickets if it.id == command.ticket]

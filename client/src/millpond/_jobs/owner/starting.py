@@ -51,7 +51,7 @@ from millpond._jobs.owner.records import (
 )
 from millpond._jobs.owner.steps import Steps
 from millpond._jobs.owner.unique import free, has_overlapped, take
-from millpond._jobs.ownership import Application, Owned, Request, Watcher
+from millpond._jobs.ownership import Application, Owned, Request, Ticket, Watcher
 from millpond._jobs.status import DONE_MS_MIN, JOB, Status, cancelled
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.jobs import NO_MESSAGE
@@ -142,6 +142,9 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     is_own = status is not None and owned_of(status).request == request.id  # this request has made the job
     if status is not None and is_own and not call.is_debounced:  # so no note has another answer
         return Later() if is_undecided(status) else Accepted(call.id, is_new=True)
+    earlier = _ticket_ahead(change, call, request)
+    if request.after and earlier is None:
+        return Unknown()
     # This precedes the notes, since the stored calls of two tasks may have the same id and millisecond.
     if status is not None and _has_other_task(status, call, request):
         if is_undecided(status):
@@ -177,9 +180,24 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
 
     _check_room_for(change, call, request)
     _create(change, call, request)
-    if is_undecided(load(change, call.id) or Status(call)):
-        return Later()
-    return Accepted(call.id, is_new=True)
+    status = load(change, call.id) or Status(call)
+    if request.after and earlier and earlier.state == "joining" and (ticket := owned_of(status).ticket):
+        save(change, with_owned(status, ticket=replace(ticket, after=(request.after[0], earlier.id))))
+    return Later() if is_undecided(status) else Accepted(call.id, is_new=True)
+
+
+def _ticket_ahead(change: Change, call: TaskCall, request: Request) -> Ticket | None:
+    """Return the ticket of the job in `request.after`, if the call is sure to join behind it (rule J21)."""
+    if request.after is None:
+        return None
+    job, made_by = request.after
+    predecessor = load(change, job)
+    owned = None if predecessor is None else predecessor.owned
+    # The job of another request may be ahead of that request's own predecessors.
+    if owned is None or owned.request != made_by or owned.ticket is None:
+        return None
+    may_join_later = bool(call.key) or call.due_ms is not None
+    return None if may_join_later and owned.ticket.state == "joining" else owned.ticket
 
 
 def _is_ready_for_replacement(change: Change, status: Status) -> bool:

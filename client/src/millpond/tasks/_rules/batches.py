@@ -104,7 +104,7 @@ def plan(
     calls: Sequence[TaskCall], then: TaskCall | None, *, name: str, collects: bool, token: str, now_ms: int
 ) -> Planned:
     """Give calls their ids and places in a batch. `token` is a new id."""
-    batch = id_of_named_batch(name) if name else beside_members(token)
+    batch = id_of_named_batch(name) if name else beside_members(token, calls[0].order if calls else "")
     size = len(calls)
     all_calls = list(calls)
     if then is not None:

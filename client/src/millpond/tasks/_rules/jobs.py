@@ -10,9 +10,9 @@ the same class, in `attempts` and `children`.
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from msgspec import Raw
@@ -59,6 +59,7 @@ from millpond.wire.errors import (
     UnknownJob,
     UnsupportedFormat,
 )
+from millpond.wire.feature_levels import BUSY_LINES_LEVEL
 
 _GENERATED: Final = re.compile(r"[12][0-9a-f]{31}")
 """The ids that are made for jobs begin with the time in ns, whose first digit is one of these until 2079."""
@@ -70,6 +71,10 @@ class Enqueued(NamedTuple):
     id: str
     is_new: bool
     """`False` if `id=`, `unique=` or `debounce=` matched an existing job."""
+
+
+def _after(earlier: Enqueue, command: Enqueue) -> Enqueue:
+    return replace(command, request=replace(command.request, after=(earlier.job, earlier.request.id)))
 
 
 class Jobs:
@@ -213,20 +218,28 @@ class Jobs:
         return enqueued
 
     async def _ask_in_order(self, commands: Sequence[Enqueue]) -> list[Answer]:
-        """As `ask_all`. Owners decide the commands of one request in any order, so each request has at most
-        one job of an order value (rule J21).
+        """As `ask_all`. Owners decide the commands of one request in any order, so each job names the
+        previous one with its order value. A job that its owner cannot place behind that one is sent again,
+        in a request with fewer jobs of each value (rule J21).
         """
-        rounds: dict[int, list[int]] = {}
-        earlier = Counter[str]()
-        for at, command in enumerate(commands):
-            order = command.call.order
-            rounds.setdefault(earlier[order], []).append(at)
-            earlier[order] += bool(order)
+        jobs_max = TOGETHER if self.port.feature_level() >= BUSY_LINES_LEVEL else 1
         answers: dict[int, Answer] = {}
-        for positions in rounds.values():
-            answers |= zip(
-                positions, await ask_all(self.port, [commands[at] for at in positions]), strict=True
-            )
+        unanswered: dict[str | int, list[int]] = {}  # by order value; a job without one is alone
+        for at, command in enumerate(commands):
+            unanswered.setdefault(command.call.order or at, []).append(at)
+        while unanswered:
+            sent: dict[int, Enqueue] = {}
+            for positions in unanswered.values():
+                sent[positions[0]] = commands[positions[0]]
+                for before, at in pairwise(positions[:jobs_max]):
+                    sent[at] = _after(commands[before], commands[at])
+            for at, answer in zip(sent, await ask_all(self.port, list(sent.values())), strict=True):
+                if not isinstance(answer, Unknown):
+                    answers[at] = answer
+            if not answers.keys() >= sent.keys():
+                jobs_max = max(1, jobs_max // 4)
+            rests = {name: [at for at in it if at not in answers] for name, it in unanswered.items()}
+            unanswered = {name: rest for name, rest in rests.items() if rest}
         return [answers[at] for at in range(len(commands))]
 
     async def _plain_job_with_id(self, command: Enqueue) -> Status | None:
