@@ -13,6 +13,7 @@ from millpond._jobs.owner import (
     effects,
     erasing,
     finalizing,
+    machine,
     ordering,
     output,
     records,
@@ -160,8 +161,23 @@ ORDER_MUTANTS = {
         "without_message(status, r",
         "without_message(without_ticket(status), r",
     ),
-    "a batch is enqueued in one request": Mutant(
-        ordered.IN_ORDER, Jobs._ask_in_order, "earlier[order] += bool(order)", "pass"
+    "the jobs of a request do not name their predecessors": Mutant(
+        ordered.IN_ORDER, Jobs._ask_in_order, "_after(commands[before], commands[at])", "commands[at]"
+    ),
+    "a line takes a ticket before its predecessor": Mutant(
+        ordered.IN_ORDER, ordering.join, "if command.after and", "if False and"
+    ),
+    "a rejected ticket does not wait for its predecessor": Mutant(
+        ordered.IN_ORDER, ordering.join_rejected, "if earlier is None or", "if True or"
+    ),
+    "an early message counts as a turn": Mutant(
+        ordered.ALONE,
+        records.lacks_turn,
+        "or status.is_final:",
+        "or status.is_final or owned_of(status).place:",
+    ),
+    "a job waits forever for its early message": Mutant(
+        ordered.ENDS, machine._tick, "_give_up_early_message(change, status)", "pass"
     ),
     "a child waits behind its parent": Mutant(
         ordered.NO_CYCLE, records.line_of, "lender is not None and", "False and"

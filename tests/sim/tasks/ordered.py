@@ -1,4 +1,4 @@
-"""Jobs with an order or a limit of 1 (rules J21 to J23), under the faults of `steps`.
+"""Jobs with an order or a limit of 1 (rules J21 to J23, and J30), under the faults of `steps`.
 
 The jobs fail, sleep, begin new runs, and call children with their own value or another. Callers enqueue them
 singly and in batches, some without knowing of the order, and cancel, retry, redrive and purge them.
@@ -14,6 +14,7 @@ from msgspec import json
 from msgspec.structs import replace
 
 from millpond._jobs.call import Options, call_of
+from millpond._jobs.owner.commands import decode_client_command
 from millpond._jobs.owner.records import load
 from millpond._jobs.status import DEADLOCK, JOB
 from millpond.errors import InvalidRequest, UnknownJob
@@ -62,15 +63,20 @@ class Run(steps.Run):
         self.acknowledged = defaultdict(list)
         """By value: the jobs whose enqueues were acknowledged, in that order."""
         self.ended, self.parents = set(), {}
+        self.early_tokens = set()
         self.child_keys = self.random.choice([(0, 1), (1, 1), (1, 0), (1, 0)])
         """For each value: that of its jobs' descendants. Only the last choice can make a cycle."""
 
     def process(self):
-        """Owners decide the commands of one request in any order."""
+        """Owners decide the commands of one request in any order, or start on all of them together."""
         process = super().process()
         ask = process.ask
 
         async def ask_in_any_order(commands):
+            if len(commands) > 1 and self.world.variants.random() < 0.7:
+                await process.pause()
+                for _, command in commands:
+                    self.world.port.owner.decide(decode_client_command(command))
             return [answer for (answer,) in await process.together([ask([it]) for it in commands])]
 
         process.ask = ask_in_any_order
@@ -94,6 +100,8 @@ class Run(steps.Run):
             self.begun.discard(status.call.id)
             self.ended.add(status.call.id)
         elif status is not None and status.owned is not None:
+            if status.has_early_message:
+                self.early_tokens.add(status.owned.token)
             for watcher in status.owned.watchers:
                 self.parents[status.call.id] = watcher.job
 
@@ -113,6 +121,7 @@ class Run(steps.Run):
 
     def check_start(self, call, key):
         self.world.counts["ordered passes"] += 1
+        self.world.counts["passes with early messages"] += call.token in self.early_tokens
         family = self.family_of(call.id)
         if family is None:
             return

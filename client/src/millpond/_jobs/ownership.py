@@ -137,7 +137,7 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """What an unfinished job is doing (rule J1).
 
     - `applying`: it asks for its unique key.
-    - `asleep`: it waits without a message.
+    - `asleep`: it waits without a message, or with an early one that does not count yet (rule J30).
     - `posting`: its message is still to be produced.
     - `sent`: its message is in its queue.
     """
@@ -162,7 +162,7 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """Names this job's hold on its unique key, until that is freed."""
     ticket: Ticket | None = None
     """An ended job has one only if it `is_kept`. Unless it is first, an unfinished job is asleep, and has no
-    `wake_ms`.
+    `wake_ms` but that at which its early message is given up.
     """
     spent_tickets: tuple[Ticket, ...] = ()
     """Tickets that the job has given up, and that are still to be taken out of their lines."""

@@ -229,6 +229,14 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.owned is not None and self.owned.stage == "posting"
 
     @property
+    def has_early_message(self) -> bool:
+        """Whether the job is asleep, and a worker may begin it with a message from before its turn (rule J30)."""
+        owned = self.owned
+        return (
+            owned is not None and bool(owned.token) and owned.stage == "asleep" and owned.wake_ms is not None
+        )
+
+    @property
     def depends_on_message(self) -> bool:
         """Whether the job's state can change with its message: it is unfinished, or its dead letter may be
         redriven.

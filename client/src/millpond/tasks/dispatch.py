@@ -96,6 +96,8 @@ PROGRESS_MS: Final = 86_400_000
 """The time to live of the key with an attempt's progress."""
 START_MS: Final = 400
 """The start of an attempt is stored once it has run this long, so that quick jobs cost no further write."""
+QUICK_BODY_MS: Final = 20
+"""Only after a body as quick as this do early messages save enough to be worth the places that they take."""
 JITTER: Final = 0.2
 """The wait before a retry grows by up to this share, so that jobs that fail together retry apart."""
 
@@ -136,6 +138,10 @@ class Dispatch:
         self._time_limits = TimeLimits()
         self.handled = 0
         """How many jobs with an order have left their handlers."""
+        self._streak = "", 0
+        """The latest order value, and how many of its jobs in a row were quick. If values take turns, their
+        jobs share writes anyway.
+        """
         self.held_back: Container[str] = ()
         """The worker's `Declarer.held_back`."""
         self._metrics = metrics
@@ -296,6 +302,8 @@ class Dispatch:
             return
 
         self._metrics.count_attempt(ended)
+        if call.order:
+            ended = ended._replace(early_messages=self._early_messages_after(ended, message, gate))
         if ended.wait_s and ended.outcome.kind == "error":
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
         if self._logs_jobs or ended.outcome.kind == "unfit":
@@ -322,6 +330,21 @@ class Dispatch:
         while self._must_wait_for_stores:
             self._has_stored.clear()
             await self._has_stored.wait()
+
+    def _early_messages_after(self, ended: Ended, message: Message[Any, Any], gate: Gate) -> int:
+        """Return how many of the next jobs with this order value may wait here for their turn (rule J30)."""
+        call = ended.call
+        outcome = ended.outcome
+        is_quick = outcome.kind == "done" and ended.now_ms - (outcome.started_ms or 0) <= QUICK_BODY_MS
+        order, count = self._streak
+        count = count + 1 if is_quick and order == call.order else 0
+        self._streak = call.order, count
+        task = self._app.find_task(call.task)
+        if task is None or task.is_bulk or not task.settings.waits_of(call):
+            return 0
+        # A job that waits for its turn must not hold a slot, a token or a process that the first job needs.
+        needs_more_than_place = message.granted is not None or task.settings.is_in_process
+        return 0 if needs_more_than_place else min(count, gate.free_places // 2)
 
     def _enter(
         self, gate: Gate, message: Message[Any, Any], call: TaskCall, task: Task[Any, Any]

@@ -21,7 +21,7 @@ ERASURES_LEVEL: Final = 28
 REDRIVE_MARKS_LEVEL: Final = 28
 """An ordered queue stores which messages were redriven (rule Q10)."""
 BUSY_LINES_LEVEL: Final = 28
-"""A request can have several jobs of an order value (rule J21)."""
+"""A request can have several jobs of an order value (rule J21), and jobs can get early messages (rule J30)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

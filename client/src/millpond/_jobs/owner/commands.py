@@ -371,6 +371,8 @@ class Finish(_Command, frozen=True):
 
     delivery: Delivery
     outcome: ReportedOutcome
+    early_messages: int = 0
+    """How many of the next jobs in its line should get their messages before their turn (rule J30)."""
 
 
 # --- about what legacy SDKs have stored ---------------------------------------------------------------

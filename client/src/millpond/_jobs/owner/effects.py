@@ -151,7 +151,7 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
     effects: list[Effect] = [*map(Discard, owned.stale)] if owned.stale else []
     if owned.application is not None:
         effects.append(Send((next_question(call, owned.application),)))
-    elif owned.stage == "posting":
+    elif owned.stage == "posting" or (status.has_early_message and not owned.place):
         message = Outgoing(call.lane, owned.token, message_of(call, owned.token), call.priority)
         effects.append(
             Produce(message, passes_depth=not owned.is_refusable, trace=owned.trace, baggage=owned.baggage)

@@ -254,7 +254,9 @@ def _tick(change: Change, tick: Tick) -> None:
         if tick.is_by_clock_ahead:
             _end_wait_begun_ahead(change, status)
         return
-    if status.has_message:  # the only timer of such a job is its time to live
+    if status.has_early_message:
+        _give_up_early_message(change, status)
+    elif status.has_message:  # the only timer of such a job is its time to live
         finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
     elif status.awaited_line:  # as above
         if not finalizing.is_undecided(status):  # later jobs of its request rely on its joining (rule J21)
@@ -263,6 +265,11 @@ def _tick(change: Change, tick: Tick) -> None:
         save(change, woken(change, status))
     else:
         save(change, to_be_produced(change, status))
+
+
+def _give_up_early_message(change: Change, status: Status) -> None:
+    """Let a job wait for its turn without a message, or give it a new one if it has its turn (rule J30)."""
+    save(change, to_be_produced(change, without_message(status, status.call, discards=True)))
 
 
 def wait_begun_ahead_ms(change: Change, key: str) -> int | None:
@@ -284,6 +291,8 @@ def _wait_begun_ahead_ms(status: Status, now_ms: int) -> int | None:
         lengths = [length_ms for start_ms, length_ms in call.pause.timers if is_ahead(start_ms, now_ms)]
         return min(lengths, default=None)
     stored_ms = status.finished_ms or 0  # `records.save` sets it to at least the time of this version
+    if status.has_early_message:
+        return ordering.EARLY_MS if is_ahead(stored_ms, now_ms) else None
     if not (is_ahead(stored_ms, now_ms) and is_delayed_by_clock_ahead(call, wake_ms, now_ms)):
         return None
     return max(wake_ms - stored_ms, (call.due_ms or 0) - call.enqueued_ms)
@@ -314,6 +323,11 @@ def _performed(change: Change, performed: Performed) -> None:
     match effect:
         case Produce() if owned.stage == "posting" and owned.token == effect.message.key:
             _after_produce(change, status, outcome)
+        case Produce() if status.has_early_message and owned.token == effect.message.key:
+            if isinstance(outcome, Produced):  # any place ends the effect, and only brokers name one
+                save(change, with_owned(status, place=outcome.place or "unnamed"))
+            else:
+                _give_up_early_message(change, status)
         case Produce() if isinstance(outcome, Produced) and _lacks_place(status, effect, outcome):
             save(change, with_owned(status, place=outcome.place))
         case Discard() if effect.message in owned.stale:

@@ -10,14 +10,17 @@ to its first job. `records.to_be_produced` gives a job its ticket.
 
 from __future__ import annotations
 
-from itertools import count
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count, islice
+from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import encode
-from millpond._jobs.owner.change import Change, Write
+from millpond._jobs.owner.change import Change, Cold, Write
 from millpond._jobs.owner.commands import (
     Answer,
     Done,
@@ -34,7 +37,13 @@ from millpond._jobs.owner.effects import Effect, Send
 from millpond._jobs.owner.records import load, owned_of, save, to_be_produced, with_owned
 from millpond._jobs.ownership import Ticket
 from millpond._jobs.status import Status
+from millpond.wire.errors import MillpondError
 from millpond.wire.jobs import JOB, LINE, NEVER_MS, Mark
+
+EARLY_MESSAGES_MAX: Final = 8
+"""How many jobs of a line get early messages together. Each occupies a place in a worker while it waits."""
+EARLY_MS: Final = 2000
+"""How long an early message may wait for its job's turn and for a worker."""
 
 _PROTECTED: Final = Mark(is_protected=True)
 
@@ -227,10 +236,44 @@ def turn(change: Change, command: Turn) -> Answer:
         told = replace(ticket, revision=command.revision, is_paused=command.is_paused)
         if ticket.state != "first" and not (command.is_paused or status.is_final):
             told = replace(told, state="first", home=change.partition.home)
-            save(change, to_be_produced(change, with_owned(status, ticket=told)))
+            first = with_owned(status, ticket=told)
+            save(change, first if status.has_early_message else to_be_produced(change, first))
         elif told != ticket:
             save(change, with_owned(status, ticket=told))
     return Halted(status.call.pause_label or "") if status.is_final else Done()
+
+
+def produce_early(change: Change, ending: Status, wanted: int) -> None:
+    """Give early messages to the jobs behind one that is about to end (rule J30)."""
+    followers: list[Status] = []
+    with suppress(Cold, MillpondError, ValueError):  # another job's record must not hold up this end
+        followers += islice(_followers(change, ending), min(wanted, EARLY_MESSAGES_MAX))
+    if len(followers) > 1:  # one message alone would share no write
+        for status in followers:
+            token = change.tokens[JOB + status.call.id] = change.new_id()
+            save(change, with_owned(status, token=token, place="", wake_ms=change.now_ms + EARLY_MS))
+
+
+def _followers(change: Change, ending: Status) -> Iterator[Status]:
+    """Yield the jobs behind this one, while they are like it, have this owner, and have no early message."""
+    own = owned_of(ending).ticket
+    if (
+        own is None
+        or not change.has(_link_key(own.id))
+        or read_line(change, LINE + own.line).label is not None
+    ):
+        return
+    kind = attrgetter("call.task", "call.lane", "call.priority")
+    link = _read_link(change, own.id)
+    while name := link.after:
+        link = _read_link(change, name)
+        status = load(change, link.job)
+        if status is None or status.is_final or status.has_early_message or kind(status) != kind(ending):
+            return
+        ticket = owned_of(status).ticket
+        if ticket is None or (ticket.id, ticket.state) != (name, "waiting"):
+            return
+        yield status
 
 
 def after_answer(status: Status, command: Join | Leave | Reclaim) -> Status:

@@ -62,6 +62,7 @@ from millpond._jobs.owner.finalizing import (
     with_last_pass,
     with_uncancelled,
 )
+from millpond._jobs.owner.ordering import produce_early
 from millpond._jobs.owner.records import (
     as_produced,
     described,
@@ -176,6 +177,10 @@ def begin(change: Change, command: Begin) -> Answer:
     delivery = command.delivery
     if delivery.is_redriven and (note := take_note(change, request_note_key(delivery.id))):
         return note
+    if (early := _with_early_message(change, command)) is not None:
+        if lacks_turn(change, early):
+            return Later()
+        save(change, as_produced(change, with_owned(early, wake_ms=None), owned_of(early).place))
     stored, status = _statuses_for(change, delivery)
     if status is None:
         if stored is None and delivery.is_redriven:
@@ -222,6 +227,18 @@ def begin(change: Change, command: Begin) -> Answer:
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
     return Admitted(stored and without_values(stored), first_page(change, status))
+
+
+def _with_early_message(change: Change, command: Begin) -> Status | None:
+    """Return the job's status if this delivery has its early message, and may wait for its turn (rule J30)."""
+    delivery = command.delivery
+    # A worker may die while it waits. That must neither count as an attempt, nor fail a job without retries.
+    if delivery.rank != (False, 1) or command.stores_start:
+        return None
+    status = load(change, command.job)
+    if status is None or not status.has_early_message or owned_of(status).token != delivery.call.token:
+        return None
+    return status
 
 
 def _with_pause_label(status: Status, command: Begin) -> Status:
@@ -723,6 +740,8 @@ def finish(change: Change, command: Finish) -> Answer:
                 return Unknown()
     status = after_attempt(status, outcome, delivery.attempt)
     if status.is_final:
+        if command.early_messages > 0:
+            produce_early(change, status, command.early_messages)
         status = _told_in_partition(change, status)
         return _with_unread(change, end(change, status))
     if owned_of(status).undoing == "asked" and outcome.kind in ("error", "fail"):

@@ -58,6 +58,7 @@ from millpond.tasks._unowned_format import claims, repair_messages
 from millpond.tasks._unowned_format.guards import Guards
 from millpond.tasks._unowned_format.members import count_legacy_members
 from millpond.wire.errors import InvalidRequest, LeaseLost, UnknownJob
+from millpond.wire.feature_levels import BUSY_LINES_LEVEL
 from millpond.wire.records.record import NO_HEADERS
 from millpond.wire.trace_context import TraceContext
 
@@ -134,6 +135,8 @@ class Ended(NamedTuple):
     wait_s: float | None
     """The wait before the next attempt after an error. None if there is none."""
     now_ms: int
+    early_messages: int = 0
+    """As in `Finish`."""
 
 
 class DetachedLease(Message[None, None]):
@@ -409,8 +412,14 @@ class Attempts:
         return put_of(status, 0, now_ms)
 
     async def _finish_by_owners(self, attempts: Sequence[Ended]) -> None:
+        has_early_messages = self._port.feature_level() >= BUSY_LINES_LEVEL
         commands = [
-            Finish(ended.call.id, _delivery_to_send(ended.admission), self._reported_outcome_of(ended))
+            Finish(
+                ended.call.id,
+                _delivery_to_send(ended.admission),
+                self._reported_outcome_of(ended),
+                ended.early_messages if has_early_messages else 0,
+            )
             for ended in attempts
         ]
         settlements = []

@@ -162,6 +162,11 @@ class Gate:
         """Called for each job that gets no place."""
 
     @property
+    def free_places(self) -> int:
+        """How many more jobs the lane's queue could run now."""
+        return self._queue.free
+
+    @property
     def has_jobs_away(self) -> bool:
         """Whether jobs that were sent away for a full pool are still to return. Their queue does not count
         them as ready.
