@@ -1,4 +1,4 @@
-"""Jobs with an `order` (rules J21 and J23), and a limit of 1 as a lock (rule J22)."""
+"""Jobs with an `order` (rules J21, J23 and J30), and a limit of 1 as a lock (rule J22)."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from contextlib import closing
 
 import pytest
 
+import millpond
 from millpond._jobs.owner.machine import checks_for
-from millpond.tasks import App, Deadlock, JobFailed, JobFilter, TaskAdmin, current
+from millpond.tasks import App, Deadlock, Fail, JobFailed, JobFilter, TaskAdmin, current, dispatch
 from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
+from millpond.testing import LocalCluster
 from millpond.wire.jobs import LINE
+from tests.support.cluster import healed
 from tests.support.waiting import WAIT_SECONDS as WAIT
+from tests.support.waiting import until
 
 
 @pytest.mark.everyday
@@ -40,6 +44,78 @@ def test_a_value_keeps_its_order_through_retries_sleeps_batches_and_tasks(world)
         job.result(WAIT)
     assert [number for customer, number in ran if customer == "ann"] == [0, 1, 2, 3, 4, 5, 6]
     assert [number for customer, number in ran if customer == "bob"] == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.fixture
+def early_messages(monkeypatch):
+    """Lets every body count as quick, and collects how many early messages each end asks for."""
+    monkeypatch.setattr(dispatch, "QUICK_BODY_MS", 1000 * WAIT)
+    asked, usual = [], dispatch.Dispatch._early_messages_after
+
+    def noting(*given):
+        asked.append(usual(*given))
+        return asked[-1]
+
+    monkeypatch.setattr(dispatch.Dispatch, "_early_messages_after", noting)
+    return asked
+
+
+def test_a_busy_value_keeps_its_order_and_stops_at_a_failure_among_early_messages(real, early_messages):
+    """Rules J28 and J30."""
+    ran = []
+
+    @real.app.task(order="all", on_failed="pause")
+    async def book(number: int) -> None:
+        if number == 20 and current().attempt == 1:
+            raise Fail("the ledger is locked")
+        ran.append(number)
+
+    jobs = book.enqueue_many([(number,) for number in range(40)]).jobs
+    real.start()
+    real.until_state(jobs[20], "failed")
+    real.until(lambda: real.app.session.call(lambda it: it.port.count("default"))["leased"] == 0)
+    assert ran == list(range(20))
+    jobs[20].retry()
+    jobs[-1].result(WAIT)
+    assert ran == list(range(40))
+    assert max(early_messages) == 8
+    assert {job.info().attempts for job in jobs[21:]} == {1}
+
+
+@pytest.mark.parametrize("options", [{"limit": 2}, {"retries": 0}], ids=["limit", "no retries"])
+def test_a_job_that_would_pay_for_waiting_in_a_worker_gets_no_early_message(real, early_messages, options):
+    @real.app.task(order="all", **options)
+    async def book() -> None: ...
+
+    batch = book.enqueue_many([()] * 6)
+    real.start()
+    batch.results(WAIT)
+    assert early_messages == [0] * 6
+
+
+@pytest.mark.proofs
+async def test_a_busy_value_keeps_its_order_while_each_broker_is_killed_in_turn(early_messages):
+    ran = []
+    async with LocalCluster(3) as cluster:
+        with closing(App("shop", bootstrap=cluster.bootstrap, timeout=WAIT)) as app:
+
+            @app.task(order="all")
+            async def book(number: int) -> None:
+                ran.append(number)
+
+            async with app.running():
+                for victim in range(3):
+                    first = 100 * victim
+                    batch = await book.aenqueue_many([(first + number,) for number in range(100)])
+                    await until(lambda first=first: first + 15 in ran)
+                    cluster.kill(victim)
+                    await batch.aresults(WAIT)
+                    await cluster.aio.restart(victim)
+                    async with millpond.connect(cluster.bootstrap) as client:
+                        await healed(client)
+    assert ran == sorted(ran)
+    assert set(ran) == set(range(300))
+    assert max(early_messages) == 8
 
 
 def test_a_job_that_ends_without_a_result_frees_its_value_and_its_retry_goes_last(world):

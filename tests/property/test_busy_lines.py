@@ -1,0 +1,126 @@
+"""Jobs that their owners accept with one commit, and many jobs of one order value, on simulated brokers."""
+
+import asyncio
+
+import pytest
+
+from millpond._jobs.call import NULL, TaskCall
+from millpond._jobs.owner.ordering import _decode_link, decode_line
+from millpond.errors import QueueFull
+from millpond.tasks import TaskAdmin
+from millpond.tasks._rules.batches import enqueue_batch, plan
+from millpond.wire.jobs import LINE
+from tests.sim.cluster.script import leaders, play
+
+QUEUE = "tasks.shop.queue-default"
+STATE = "tasks.shop.state"
+
+
+def call(tasks, job="", **fields):
+    return TaskCall(
+        job or tasks._port.new_id(), "mail", "default", NULL, tasks._port.now_ms(), 10**8, **fields
+    )
+
+
+async def enqueue_ordered(tasks, orders, name="", **fields):
+    """Enqueue a batch with these order values, and return the ids of its jobs."""
+    port = tasks._port
+    calls = [call(tasks, order=order, **fields) for order in orders]
+    planned = plan(calls, None, name=name, collects=False, token=port.new_id(), now_ms=port.now_ms())
+    _, enqueued = await enqueue_batch(tasks._jobs, planned)
+    return [job.id for job in enqueued]
+
+
+async def jobs_in_line(client, order):
+    async with client.consumer(STATE, start="beginning", stop="end") as consumer:
+        keys = {record.key.decode(): record.value async for record in consumer}
+    jobs, ticket = [], decode_line(keys[LINE + order]).first
+    while ticket:
+        link = _decode_link(keys[f"ticket:{ticket}"])
+        jobs.append(link.job)
+        ticket = link.after
+    return jobs
+
+
+def count_requests(tasks):
+    """Return a list that gets the number of commands in each request."""
+    sizes, ask = [], tasks._port.ask
+    tasks._port.ask = lambda commands: sizes.append(len(commands)) or ask(commands)
+    return sizes
+
+
+@pytest.mark.parametrize("name", ["", "named"])
+def test_a_batch_joins_its_lines_in_order_with_one_request(name):
+    """Rule J21. Three values cannot all have the owner of the batch's jobs."""
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            sizes = count_requests(tasks)
+            ids = await enqueue_ordered(tasks, "abc" * 50, name)
+            assert sizes == [150]
+            assert [await jobs_in_line(client, order) for order in "abc"] == [ids[at::3] for at in range(3)]
+
+    play(story)
+
+
+def test_below_the_feature_level_a_request_has_one_job_of_each_value():
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            tasks._port.feature_level = lambda: 27
+            sizes = count_requests(tasks)
+            ids = await enqueue_ordered(tasks, "aabab")
+            assert sizes == [2, 2, 1]
+            assert await jobs_in_line(client, "a") == [ids[0], ids[1], ids[3]]
+
+    play(story, 1, 1)
+
+
+def test_jobs_with_different_owners_join_their_line_in_order():
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            ids = [f"job-{number}" for number in range(30)]
+            await tasks._jobs.enqueue_many([call(tasks, job, order="a") for job in ids], named=ids)
+            assert await jobs_in_line(client, "a") == ids
+
+    play(story)
+
+
+@pytest.mark.parametrize("victim", [1, 2, 3])
+def test_a_batch_keeps_its_order_if_a_broker_dies_while_its_jobs_join(victim):
+    async def story(world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await tasks._jobs.enqueue(call(tasks), is_named=True)
+            assert victim in leaders(world, STATE)
+            enqueueing = asyncio.ensure_future(enqueue_ordered(tasks, "abc" * 100, "named"))
+            while (await tasks._port.get([LINE + "a", LINE + "b", LINE + "c"])).count((None, 0)) == 3:
+                pass
+            assert not enqueueing.done()
+            world.hosts[victim].kill()
+            ids = await enqueueing
+            assert [await jobs_in_line(client, order) for order in "abc"] == [ids[at::3] for at in range(3)]
+
+    play(story)
+
+
+def test_a_job_is_accepted_with_its_record_unless_its_queue_has_a_depth(monkeypatch):
+    """Rule J3."""
+
+    async def full(_lanes, _request):
+        raise QueueFull(topic=QUEUE, group=QUEUE, depth=1, room=0)
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await tasks._jobs.send([call(tasks)])
+            with monkeypatch.context() as patches:
+                patches.setattr("millpond_broker.jobs.lanes.Lanes._append", full)
+                assert await tasks._jobs.enqueue(call(tasks, "first"), is_named=True) == ("first", True)
+                assert [(job.id, job.state) for job in await tasks.jobs(limit=1)] == [("first", "queued")]
+                await client.admin.alter_queue(QUEUE, QUEUE, depth=100)
+                await asyncio.sleep(1)
+                with pytest.raises(QueueFull):
+                    await tasks._jobs.enqueue(call(tasks, "second"), is_named=True)
+            await asyncio.sleep(5)
+            assert (await tasks._jobs.read("first")).has_message
+            assert await tasks._jobs.read("second") is None
+
+    play(story)
