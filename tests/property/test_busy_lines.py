@@ -6,10 +6,11 @@ import pytest
 
 from millpond._jobs.call import NULL, TaskCall
 from millpond._jobs.owner.ordering import _decode_link, decode_line
-from millpond.errors import QueueFull
+from millpond.errors import InvalidRequest, QueueFull
 from millpond.tasks import TaskAdmin
 from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.wire.jobs import LINE
+from millpond_broker.jobs.lanes import Lanes
 from tests.sim.cluster.script import leaders, play
 
 QUEUE = "tasks.shop.queue-default"
@@ -112,7 +113,7 @@ def test_a_job_is_accepted_with_its_record_unless_its_queue_has_a_depth(monkeypa
         async with TaskAdmin(client, "shop") as tasks:
             await tasks._jobs.send([call(tasks)])
             with monkeypatch.context() as patches:
-                patches.setattr("millpond_broker.jobs.lanes.Lanes._append", full)
+                patches.setattr(Lanes, "_append", full)
                 assert await tasks._jobs.enqueue(call(tasks, "first"), is_named=True) == ("first", True)
                 assert [(job.id, job.state) for job in await tasks.jobs(limit=1)] == [("first", "queued")]
                 await client.admin.alter_queue(QUEUE, QUEUE, depth=100)
@@ -122,5 +123,36 @@ def test_a_job_is_accepted_with_its_record_unless_its_queue_has_a_depth(monkeypa
             await asyncio.sleep(5)
             assert (await tasks._jobs.read("first")).has_message
             assert await tasks._jobs.read("second") is None
+
+    play(story)
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.5])
+def test_a_job_is_found_once_and_guards_its_queue_as_soon_as_it_is_accepted(monkeypatch, delay_s):
+    """Rules J3, J10 and J20."""
+    append = Lanes._append
+
+    async def append_later(lanes, requests):
+        await asyncio.sleep(delay_s)
+        return await append(lanes, requests)
+
+    monkeypatch.setattr(Lanes, "_append", append_later)
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await tasks._jobs.enqueue(call(tasks, "a"), is_named=True)
+            with pytest.raises(InvalidRequest):
+                await client.admin.delete_topic(QUEUE)
+            await tasks._jobs.enqueue(call(tasks, "b"), is_named=True)
+            assert (await tasks.counts())["queued"] == 2
+            await tasks._jobs.enqueue(call(tasks, "c"), is_named=True)
+            assert [job.id for job in await tasks.jobs()] == ["c", "b", "a"]
+            await tasks._jobs.enqueue(call(tasks, "d"), is_named=True)
+            found, cursor = [], None
+            while not found or cursor:
+                step = await tasks.scan(state="queued", after=cursor)
+                found += [job.info.id for job in step.items if job]
+                cursor = step.rest(len(step.items))
+            assert sorted(found) == list("abcd")
 
     play(story)

@@ -50,13 +50,14 @@ def test_a_value_keeps_its_order_through_retries_sleeps_batches_and_tasks(world)
 def early_messages(monkeypatch):
     """Lets every body count as quick, and collects how many early messages each end asks for."""
     monkeypatch.setattr(dispatch, "QUICK_BODY_MS", 1000 * WAIT)
-    asked, usual = [], dispatch.Dispatch._early_messages_after
+    asked, usual = [], dispatch.Dispatch._with_early_messages
 
     def noting(*given):
-        asked.append(usual(*given))
-        return asked[-1]
+        ended = usual(*given)
+        asked.append(ended.early_messages)
+        return ended
 
-    monkeypatch.setattr(dispatch.Dispatch, "_early_messages_after", noting)
+    monkeypatch.setattr(dispatch.Dispatch, "_with_early_messages", noting)
     return asked
 
 

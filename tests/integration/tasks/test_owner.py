@@ -17,6 +17,7 @@ import pytest
 import millpond
 from millpond.errors import BrokerNotReady, Forbidden
 from millpond.tasks import App, JobFailed, current
+from millpond.tasks._rules.owner_client import flush_messages
 from millpond.testing import LocalCluster
 from millpond_broker.storage.document import read_document, write_document
 from millpond_broker.storage.files import OsFiles
@@ -197,6 +198,7 @@ async def test_a_job_whose_message_was_trimmed_expires_and_is_not_produced_again
     """Rule J7."""
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
         job = await app.task(name="stuck")(lambda: None).using(id="stuck").aenqueue()
+        await app.session.acall(lambda jobs: flush_messages(jobs.port))
         async with millpond.connect(millpond_cluster.bootstrap) as client:
             ends = await client.admin.list_offsets(f"tasks.{name}.queue-default", at="end")
             for (topic, partition), end in ends.items():

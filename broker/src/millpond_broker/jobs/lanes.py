@@ -23,6 +23,7 @@ from millpond._jobs.ownership import MessageName
 from millpond._platform.background import Tasks
 from millpond.wire.companions import DEAD_LETTERS, Priority, companion, companion_id
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, QueueFull, UnknownTopic
+from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 from millpond.wire.records.batch import encode_batch
 from millpond.wire.records.record import Headers
 from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE
@@ -124,10 +125,12 @@ class Lanes:
         return image.topics[topic_id]
 
     def may_reject(self, lane: str) -> bool:
-        """Whether a lane is missing or has a `depth`. Only the leader of its partition knows if it is full."""
+        """Whether a caller has to wait for its job's first message (rule J3)."""
         image = self._image()
         topic = image.topics.get(image.topic_ids.get(self.name_of(lane), b""))
-        return topic is None or any(queue.depth or queue.depth_per_key for queue in topic.queues.values())
+        if topic is None or image.feature_level < ONE_COMMIT_LEVEL:
+            return True
+        return any(queue.depth or queue.depth_per_key for queue in topic.queues.values())
 
     # --- producing --------------------------------------------------------------------------------------
 

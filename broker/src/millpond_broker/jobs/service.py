@@ -14,10 +14,11 @@ from typing import Final
 
 from millpond._jobs.backend_types import Place
 from millpond._jobs.call import encode as encode_json
-from millpond._jobs.owner.commands import Counted, CountJobs, Sighting, decode_answer, decode_command
+from millpond._jobs.owner.commands import Counted, CountJobs, Flush, Sighting, decode_answer, decode_command
 from millpond._jobs.selection import Selection
 from millpond.wire.companions import DEAD, DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
+from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
@@ -195,6 +196,7 @@ class JobOwners:
         app = _STATE_TOPIC.fullmatch(name)
         if doomed is None or image.role.is_read_only or doomed.config.restoring:
             return
+        await self._flush(name if app else f"{name.rpartition('.queue-')[0]}.state")
         count = 0
         for topic in [it for it in image.topics.values() if is_queue_of_app(it.name)]:
             queue = owner_of(image, topic)
@@ -213,6 +215,20 @@ class JobOwners:
                 reason=f"deleting {name!r} would lose {count:,} unfinished jobs. Let them finish or cancel"
                 " them, or remove the app with all its topics with `millpond tasks delete`"
             )
+
+    async def _flush(self, name: str) -> None:
+        """If this names an app's state topic, wait for the messages of the jobs that were just accepted."""
+        image = self._metadata.image
+        state = image.topics.get(image.topic_ids.get(name, b""))
+        has_owners = state is not None and _STATE_TOPIC.fullmatch(name) and state.config.key_index == "true"
+        if (
+            state is not None
+            and has_owners
+            and not state.config.restoring
+            and image.feature_level >= ONE_COMMIT_LEVEL
+        ):
+            for number in range(len(state.partitions)):
+                await self._ask(Decide(state.topic_id, number, [encode_json(Flush("any"))]))
 
     # --- requests of owners -----------------------------------------------------------------------------
 

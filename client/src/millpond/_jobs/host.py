@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from millpond._jobs.owner.catalog import current_catalog
 from millpond._jobs.owner.change import Change, Cold, Partition, Rights, Write, allow_all
-from millpond._jobs.owner.commands import Answer, Command, Later, Leave, MemberEnded, Refused, Watched
+from millpond._jobs.owner.commands import Answer, Command, Flush, Later, Leave, MemberEnded, Refused, Watched
 from millpond._jobs.owner.effects import Effect, Produce, Send
 from millpond._jobs.owner.machine import (
     Outcome,
@@ -177,6 +177,8 @@ class JobOwner:
         """
         self._fresh_tokens: dict[str, str] = {}
         """By key: the token that this owner has made and not tried to produce (rule J3)."""
+        self._producing: set[asyncio.Future[None]] = set()
+        """A future for the end of each produce request that is under way."""
         self._planned: dict[str, _Planned | None] = {}
         """The keys whose effects are under way, each with the effects to do after those, if there are any."""
         self._partition: Partition | None = None
@@ -213,14 +215,13 @@ class JobOwner:
         if len(self._inbox) + self._parked_count >= INPUTS_MAX:
             done(BrokerNotReady(reason=f"{INPUTS_MAX} commands wait for the owner of these jobs"))
             return
-        self._add(
-            _Input(
-                lambda change: decide(change, command, rights),
-                done,
-                command.key,
-                self._loop.time() + LATER_SECONDS,
-            )
-        )
+        until = self._loop.time() + LATER_SECONDS
+        given = _Input(lambda change: decide(change, command, rights), done, command.key, until)
+        if isinstance(command, Flush) and self._producing:
+            waiting = self._tasks.start(asyncio.wait(set(self._producing), timeout=LATER_SECONDS), "flush")
+            waiting.add_done_callback(lambda _task: self._add(given))  # behind the receipts
+        else:
+            self._add(given)
 
     async def ask(self, commands: Sequence[Command]) -> list[Answer]:
         """Return the answers to commands that need no rights. Raises MillpondError."""
@@ -450,6 +451,8 @@ class JobOwner:
         if self._fresh_tokens.get(key) != request.message.key:
             return Unsure()
         del self._fresh_tokens[key]
+        ended = self._loop.create_future()
+        self._producing.add(ended)
         try:
             return await perform(self._host, request)
         except MillpondError as error:
@@ -464,6 +467,9 @@ class JobOwner:
             if isinstance(error, UnknownTopic):
                 return Refused.of(error)
             raise
+        finally:
+            self._producing.remove(ended)
+            ended.set_result(None)
 
     # --- timers -----------------------------------------------------------------------------------------
 

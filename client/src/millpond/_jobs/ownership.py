@@ -127,7 +127,7 @@ class Ticket(Struct, frozen=True, omit_defaults=True):
     revision: int = 0
     """The latest `Line.revision` that the job has heard of or asked for. An older `Turn` does not count."""
     after: tuple[str, str] | None = None
-    """While it is joining: a job of the same owner that has to join first, and the id of that job's ticket."""
+    """While it is joining: a job of the same owner that has to join first, and that job's ticket."""
 
 
 class Owned(Struct, frozen=True, omit_defaults=True):

@@ -230,7 +230,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_early_message(self) -> bool:
-        """Whether the job is asleep, and a worker may begin it with a message from before its turn (rule J30)."""
+        """Whether the job is asleep, but may begin with a message from before its turn (rule J30)."""
         owned = self.owned
         return (
             owned is not None and bool(owned.token) and owned.stage == "asleep" and owned.wake_ms is not None

@@ -302,8 +302,7 @@ class Dispatch:
             return
 
         self._metrics.count_attempt(ended)
-        if call.order:
-            ended = ended._replace(early_messages=self._early_messages_after(ended, message, gate))
+        ended = self._with_early_messages(ended, message, gate) if call.order else ended
         if ended.wait_s and ended.outcome.kind == "error":
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
         if self._logs_jobs or ended.outcome.kind == "unfit":
@@ -331,8 +330,8 @@ class Dispatch:
             self._has_stored.clear()
             await self._has_stored.wait()
 
-    def _early_messages_after(self, ended: Ended, message: Message[Any, Any], gate: Gate) -> int:
-        """Return how many of the next jobs with this order value may wait here for their turn (rule J30)."""
+    def _with_early_messages(self, ended: Ended, message: Message[Any, Any], gate: Gate) -> Ended:
+        """Add how many of the next jobs with this order value may wait here for their turn (rule J30)."""
         call = ended.call
         outcome = ended.outcome
         is_quick = outcome.kind == "done" and ended.now_ms - (outcome.started_ms or 0) <= QUICK_BODY_MS
@@ -341,10 +340,11 @@ class Dispatch:
         self._streak = call.order, count
         task = self._app.find_task(call.task)
         if task is None or task.is_bulk or not task.settings.waits_of(call):
-            return 0
+            return ended
         # A job that waits for its turn must not hold a slot, a token or a process that the first job needs.
-        needs_more_than_place = message.granted is not None or task.settings.is_in_process
-        return 0 if needs_more_than_place else min(count, gate.free_places // 2)
+        if message.granted is not None or task.settings.is_in_process:
+            return ended
+        return ended._replace(early_messages=min(count, gate.free_places // 2))
 
     def _enter(
         self, gate: Gate, message: Message[Any, Any], call: TaskCall, task: Task[Any, Any]

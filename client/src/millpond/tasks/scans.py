@@ -38,7 +38,7 @@ from millpond.tasks._rules.listing import (
     views_in_catalogs,
     views_of,
 )
-from millpond.tasks._rules.owner_client import TOGETHER, call_in
+from millpond.tasks._rules.owner_client import TOGETHER, call_in, flush_messages
 from millpond.tasks._rules.port import Port
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion
@@ -179,6 +179,8 @@ class JobScans:
         if state not in _PLACES:
             raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
         state = state_with(waiting, state)
+        if after is None and state in (None, "queued"):
+            await flush_messages(self._jobs.port)
         if after is None or self._lanes is None:
             self._lanes = await self._jobs.port.lanes()
         lanes = [lane for lane in self._lanes if queue in (None, queue_of(lane))]

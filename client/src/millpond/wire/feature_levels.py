@@ -21,7 +21,9 @@ ERASURES_LEVEL: Final = 28
 REDRIVE_MARKS_LEVEL: Final = 28
 """An ordered queue stores which messages were redriven (rule Q10)."""
 BUSY_LINES_LEVEL: Final = 28
-"""A request can have several jobs of an order value (rule J21), and jobs can get early messages (rule J30)."""
+"""A request can have several jobs of an order value (rule J21), and jobs get early messages (rule J30)."""
+ONE_COMMIT_LEVEL: Final = 28
+"""An owner accepts a job before its message is in its queue, and takes the command `Flush` (rule J3)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

@@ -222,6 +222,12 @@ class ListJobs(_Command, frozen=True):
     before: Position | None = None
 
 
+class Flush(_Command, frozen=True):
+    """Wait until the messages that an owner is producing are in their queues, and their records say so (rule
+    J3). `job` is any id that belongs to its partition.
+    """
+
+
 class SetPaused(_Command, frozen=True):
     """Pause or resume an order value (rule J28). `job` is the name of the value's line."""
 
@@ -502,7 +508,7 @@ class MemberEnded(_Command, frozen=True):
     entry: Entry | None = None
 
 
-Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs | ListPaused
+Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs | ListPaused | Flush
 OfCaller: TypeAlias = (
     Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep | SetPaused | Skip
 )

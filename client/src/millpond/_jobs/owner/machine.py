@@ -527,6 +527,7 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Watch: _watch,
     c.CountJobs: catalog.count_jobs,
     c.ListJobs: catalog.list_jobs,
+    c.Flush: lambda _change, _command: None,  # the host puts it off
     Tick: _tick,
     Performed: _performed,
 }

@@ -174,13 +174,17 @@ def begin(change: Change, command: Begin) -> Answer:
     """Decide whether a delivery runs. If it does not, the answer is Unknown, Overtaken or the
     job's status.
     """
-    delivery = command.delivery
-    if delivery.is_redriven and (note := take_note(change, request_note_key(delivery.id))):
-        return note
     if (early := _with_early_message(change, command)) is not None:
         if lacks_turn(change, early):
             return Later()
         save(change, as_produced(change, with_owned(early, wake_ms=None), owned_of(early).place))
+    return _begin(change, command)
+
+
+def _begin(change: Change, command: Begin) -> Answer:
+    delivery = command.delivery
+    if delivery.is_redriven and (note := take_note(change, request_note_key(delivery.id))):
+        return note
     stored, status = _statuses_for(change, delivery)
     if status is None:
         if stored is None and delivery.is_redriven:
@@ -230,7 +234,7 @@ def begin(change: Change, command: Begin) -> Answer:
 
 
 def _with_early_message(change: Change, command: Begin) -> Status | None:
-    """Return the job's status if this delivery has its early message, and may wait for its turn (rule J30)."""
+    """Return the job's status if this delivery has its early message, and may wait (rule J30)."""
     delivery = command.delivery
     # A worker may die while it waits. That must neither count as an attempt, nor fail a job without retries.
     if delivery.rank != (False, 1) or command.stores_start:

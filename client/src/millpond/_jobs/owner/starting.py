@@ -152,9 +152,7 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
         if not status.is_forgotten(change.now_ms):
             raise id_conflict(status.call, call)
     note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
-    if note is None:
-        note = take_note(change, f"refusal:{request.id}")
-    if note is not None:
+    if note := note or take_note(change, f"refusal:{request.id}"):
         return note
     if request.found:  # the note leads the watcher's checks to that job
         return _note(change, call, request, Accepted(request.found))

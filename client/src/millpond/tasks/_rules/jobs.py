@@ -233,9 +233,8 @@ class Jobs:
                 sent[positions[0]] = commands[positions[0]]
                 for before, at in pairwise(positions[:jobs_max]):
                     sent[at] = _after(commands[before], commands[at])
-            for at, answer in zip(sent, await ask_all(self.port, list(sent.values())), strict=True):
-                if not isinstance(answer, Unknown):
-                    answers[at] = answer
+            received = zip(sent, await ask_all(self.port, list(sent.values())), strict=True)
+            answers |= {at: answer for at, answer in received if not isinstance(answer, Unknown)}
             if not answers.keys() >= sent.keys():
                 jobs_max = max(1, jobs_max // 4)
             rests = {name: [at for at in it if at not in answers] for name, it in unanswered.items()}

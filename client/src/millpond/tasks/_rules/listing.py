@@ -26,7 +26,7 @@ from millpond._jobs.selection import Position, Selection, catalog_state, is_list
 from millpond._jobs.status import JOB, STATES, JobInfo, State, Status, View, concluded, status_in
 from millpond.tasks._rules.describing import described
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._rules.owner_client import TOGETHER, ask_all, call_in
+from millpond.tasks._rules.owner_client import TOGETHER, ask_all, call_in, flush_messages
 from millpond.tasks._rules.port import Port, Written, earlier_now_ms
 from millpond.wire.errors import InvalidConfig
 
@@ -88,6 +88,8 @@ async def list_jobs(
     lanes = await _lanes_of(port, queue)
 
     places = _PLACES.get(state, ())
+    if "queued" in states:
+        await flush_messages(port)
     in_catalog = [wanted_state for wanted_state in wanted.states if wanted_state in WITHOUT_MESSAGE]
     if "failed" in wanted.states:
         if await _do_catalogs_know_failed(port, lanes, queue):
@@ -283,6 +285,7 @@ async def count_jobs(
     wanted = Selection(WITHOUT_MESSAGE, tasks, queue)
     counts = Counter[State]()
     is_whole = True
+    await flush_messages(port)
     for lane in await _lanes_of(port, queue):
         sizes = await port.count(lane)
         for place in (*_PLACES[None], "dead"):

@@ -14,6 +14,7 @@ from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.history import JobHistory
 from millpond._jobs.owner.commands import (
     Answer,
+    Flush,
     OfClient,
     Page,
     ReadSteps,
@@ -23,6 +24,7 @@ from millpond._jobs.owner.commands import (
 )
 from millpond._jobs.status import JOB, Status, status_in
 from millpond.tasks._rules.port import Port
+from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 
 TOGETHER: Final = 1000
 """The most jobs in one request. Work on more jobs is split into several requests."""
@@ -59,6 +61,12 @@ async def ask(port: Port, command: OfClient) -> Answer:
     if isinstance(answer, Refused):
         raise answer.error
     return answer
+
+
+async def flush_messages(port: Port) -> None:
+    """Wait until the queues have the jobs that were just accepted, so that a search finds them (rule J3)."""
+    if port.feature_level() >= ONE_COMMIT_LEVEL:
+        await ask_all(port, [Flush(owner) for owner in await port.owners()])
 
 
 async def read_status(port: Port, job: str) -> Status | None:
