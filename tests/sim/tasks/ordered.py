@@ -254,6 +254,9 @@ class Run(steps.Run):
             keys = [key for key in world.port.owner.keys.names() if key.startswith(KEYS)]
             if not (unfinished or keys):
                 break
+            for job in unfinished:
+                if self.statuses[job].is_plain:  # only a reader notices that it was purged (rule J7)
+                    world.start(self.insist(lambda jobs, job: jobs.inspect(job), job))
         require(not unfinished, ENDS, unfinished)
         require(not keys, EMPTY, keys)
 
