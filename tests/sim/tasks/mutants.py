@@ -148,7 +148,7 @@ CHAT_MUTANTS = {
         chats.READ, running.finish, "if steps.head.unread and", "if False and"
     ),
     "a worker that dies loses unread messages": Mutant(
-        chats.KEPT, running.begin, "return _with_unread(change, status)", "return described(status)"
+        chats.KEPT, running._begin, "return _with_unread(change, status)", "return described(status)"
     ),
     "unread messages are dropped": Mutant(
         chats.KEPT, Attempts._finish_by_owners, " and not answer.unread", ""

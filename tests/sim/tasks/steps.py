@@ -174,7 +174,7 @@ class Run:
         except OperationTimeout:
             lease.release(1.0)
             return
-        if ended is not None and ended.outcome.kind == "done" and getattr(call, "order", ""):
+        if ended is not None and getattr(call, "order", "") and ended.outcome.kind == "done":
             ended = ended._replace(early_messages=self.world.variants.choice([0, 2, 8, 8]))
         while ended is not None and lease.outcome is None:
             with suppress(OperationTimeout):
