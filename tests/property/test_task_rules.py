@@ -58,7 +58,9 @@ def test_a_chat_that_is_ending_loses_no_message():
 
 
 def test_jobs_with_one_order_value_run_one_at_a_time_and_in_order():
-    assert [(seed, broken) for seed in range(60) if (broken := ordered.report_of(seed).broken)] == []
+    assert [
+        (seed, broken) for seed in (*range(60), 157116) if (broken := ordered.report_of(seed).broken)
+    ] == []
 
 
 def test_no_job_passes_a_pause_or_a_failed_job_that_keeps_its_place():

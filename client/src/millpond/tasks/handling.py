@@ -106,17 +106,20 @@ def _lock_of(attempts: Attempts, task: Task[Any, Any], call: TaskCall) -> Lock |
     return None if slot is None else attempts.lock_of(call, slot.key)
 
 
-async def _hold_or_release(lock: Lock | None, outcome: AttemptOutcome) -> None:
-    """Hold a lock from a run's first wait until its end. A step's retry is no such wait (rule J22)."""
-    if lock is None:
-        return
+async def _hold_or_release(lock: Lock, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Hold a lock from a run's first wait until its end. A step's retry is no such wait (rule J22).
+
+    If a frozen worker has lost the lock, the job waits for it again instead of suspending.
+    """
     if outcome.pause is not None and outcome.pause.kind != "step":
-        await lock.hold()
+        if not await lock.hold():
+            return AttemptOutcome("snooze")
     elif outcome.next_run is not None:
         await lock.release()
     elif outcome.kind in ("done", "fail", "cancelled"):
         with suppress(MillpondError):  # the next job finds that this one has ended
             await lock.release()
+    return outcome
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
@@ -274,7 +277,7 @@ async def attempt(
             outcome = outcome._replace(pause=replace(outcome.pause, failures=count - 1))
     assert outcome is not None, "the job has run, or could not"
 
-    await _hold_or_release(lock, outcome)
+    outcome = outcome if lock is None else await _hold_or_release(lock, outcome)
 
     # A job that only waits is settled here. The caller stores every other outcome.
     outcome = _with_snooze_as_pause(outcome, now_ms()) if is_graceful and outcome.has_steps else outcome

@@ -46,10 +46,11 @@ class Lock:
                 return holder
         return ""
 
-    async def hold(self) -> None:
-        """Keep other jobs out until this run has ended."""
+    async def hold(self) -> bool:
+        """Keep other jobs out until this run has ended. False: another job has taken the lock meanwhile."""
         if self._call.id not in self._holders:
             await self._store([*self._holders, self._call.id])
+        return self._call.id in self._holders
 
     async def release(self) -> None:
         await self._remove(self._call.id)
