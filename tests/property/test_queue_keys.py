@@ -343,9 +343,9 @@ def test_a_key_is_replayed_in_order_between_two_times():
     assert log == [(b"a", value) for value in range(0, 10, 2)]
 
 
-@pytest.mark.parametrize("is_trimmed", [False, True])
-def test_a_redriven_message_takes_its_turn_or_needs_consent(is_trimmed):
-    log = Log(seconds=0.5)
+@pytest.mark.parametrize("deleted_by", ["", "trim", "retention"])
+def test_a_redriven_message_takes_its_turn_or_needs_consent(deleted_by):
+    log, is_trimmed = Log(seconds=0.5), bool(deleted_by)
 
     async def reject(message):
         message.reject("a bug")
@@ -354,8 +354,12 @@ def test_a_redriven_message_takes_its_turn_or_needs_consent(is_trimmed):
         admin = client.admin
         await fill(client, {b"a": 5})
         await work(client, reject)
-        if is_trimmed:
+        if deleted_by == "trim":
             await admin.trim_topic("jobs", before=2, partition=0)
+        elif deleted_by:
+            await admin.alter_topic("jobs", config={"retention_ms": "60000", "segment_ms": "60000"})
+            await asyncio.sleep(600)
+        if is_trimmed:
             with pytest.raises(InvalidRequest):
                 await admin.redrive("jobs", "g")
             assert (await admin.describe_queue("jobs", "g")).dead == 5

@@ -16,7 +16,7 @@ from typing import Any, Final
 from millpond._core.queue_topics import dead_letter
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS, companion
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.backlogs import judge_order
@@ -145,7 +145,12 @@ class Operator(Program):
             if self.chance("retries now", 0.5):
                 await client.admin.retry_now(topic.name, subscription.name)
             if "letters" in features:
-                await client.admin.redrive(topic.name, subscription.name)
+                try:
+                    await client.admin.redrive(topic.name, subscription.name)
+                except InvalidRequest:  # retention has deleted a message, which so cannot take its turn
+                    if not any(log.start for each in self.model.with_priorities(topic) for log in each.logs):
+                        raise
+                    await client.admin.redrive(topic.name, subscription.name, reorder_keys=True)
 
 
 async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:

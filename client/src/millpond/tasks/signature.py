@@ -167,12 +167,13 @@ class Signature:
             raise InvalidRecord(reason=f"the result of {self._task} cannot be restored: {error}") from None
 
     def _check_fields(self, name: str, data: bytes) -> None:
-        """Raise InvalidArguments if an argument has a field that its annotation lacks."""
+        """Raise Unstorable if an argument has a field that its annotation lacks, which workers reject."""
         try:
-            decode_strictly(self._converters[name], data)
+            if self._is_strict and name not in self._untyped and data.startswith((b"{", b"[")):
+                decode_strictly(self._converters[name], data)
         except ValueError as error:
-            reason = f'{error}; annotate it with its type, or set unknown_fields="ignore" to drop such fields'
-            raise InvalidArguments(task=self._task, argument=name, reason=reason) from None
+            remedy = 'annotate it with its type, or set unknown_fields="ignore" to drop such fields'
+            raise Unstorable(f"{error}; {remedy}") from None
 
     def _encode_one(self, name: str, value: Any) -> tuple[bytes, Shape | None]:
         converter = self._converters[name]
@@ -180,12 +181,7 @@ class Signature:
             if type(value) in _EXACT and (type(value) is self._hints[name] or name in self._untyped):
                 return converter.encode(value), None
             data, shape, is_intact = sent_value(value, converter)
-            if (
-                self._is_strict
-                and not is_intact
-                and name not in self._untyped
-                and data.startswith((b"{", b"["))
-            ):
+            if not is_intact:
                 self._check_fields(name, data)
             if shape is None or shape.copy is None:
                 return self._normalized(name, value, data), None if isinstance(value, _SETS) else shape

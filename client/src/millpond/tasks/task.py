@@ -506,8 +506,7 @@ class Bound(Generic[P, R]):
             if not is_of_this_app or then.call.key:
                 reason = f"must be `task.later(…)` of a task of app {app.name} that is not unique"
                 raise InvalidConfig(key="then", reason=reason)
-        # "member" only saves making an id for each call, since `plan` gives the members their ids.
-        calls = [self._call(*self._split(item, index), "member") for index, item in enumerate(items)]
+        calls = [self._member(item, index) for index, item in enumerate(items)]
         if self._options.id is not None or running_body() is None:
             return calls, None
         return calls, note_of_jobs(app, [*calls, then.call] if then else calls, batch=new_id())
@@ -548,14 +547,18 @@ class Bound(Generic[P, R]):
 
         return submit
 
-    def _split(self, item: Arguments, index: int) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return the positional and the keyword arguments in one item of `enqueue_many`."""
-        if isinstance(item, Mapping):
-            return (), item
-        if not isinstance(item, tuple | list):
+    def _member(self, item: Arguments, index: int) -> TaskCall:
+        """Return the call for one item of `enqueue_many`. Raises InvalidArguments."""
+        if not isinstance(item, tuple | list | Mapping):
             reason = f"item {index} is {type(item).__name__}, not a tuple such as (value,) or a dict"
             raise InvalidArguments(task=self._task.name, reason=reason)
-        return item, {}
+        args, kwargs = ((), item) if isinstance(item, Mapping) else (item, {})
+        try:
+            return self._call(args, kwargs, "member")  # that saves making an id, since `plan` gives it one
+        except InvalidArguments as error:
+            raise InvalidArguments(
+                task=error.task, argument=error.argument, reason=f"in item {index}: {error.reason}"
+            ) from None
 
 
 class Task(Bound[P, R]):

@@ -287,6 +287,7 @@ class QueueSearch(QueueTopics):
             stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
             buffer_bytes=BUFFER_BYTES,
             isolation=isolation,
+            on_gap="warn",
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:
             position = offsets[0]
