@@ -190,3 +190,13 @@ def test_a_field_that_the_callers_own_annotation_lacks_is_rejected(annotation, s
         return
     with pytest.raises(InvalidArguments):
         refund.enqueue(sent)
+
+
+def test_a_caller_s_unknown_field_is_reported_once():
+    @App("shop").task
+    def refund(what: Dict) -> None: ...
+
+    with pytest.raises(InvalidArguments) as raised:
+        refund.prepare(NEW)
+    assert raised.value.argument == "what"
+    assert raised.value.task not in raised.value.reason
