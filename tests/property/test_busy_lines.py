@@ -3,10 +3,12 @@
 import asyncio
 
 import pytest
+from msgspec import Raw
+from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, TaskCall
 from millpond._jobs.owner.ordering import _decode_link, decode_line
-from millpond.errors import InvalidRequest, QueueFull
+from millpond.errors import InvalidRequest, QueueFull, RecordTooLarge
 from millpond.tasks import TaskAdmin
 from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.wire.jobs import LINE
@@ -154,5 +156,23 @@ def test_a_job_is_found_once_and_guards_its_queue_as_soon_as_it_is_accepted(monk
                 found += [job.info.id for job in step.items if job]
                 cursor = step.rest(len(step.items))
             assert sorted(found) == list("abcd")
+
+    play(story)
+
+
+@pytest.mark.parametrize("priority", ["normal", "high"])
+def test_a_job_that_is_too_large_for_its_queue_is_rejected(priority):
+    """Rule J3. No message could ever be produced for it."""
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await tasks._jobs.send([call(tasks, priority=priority)])
+            await client.admin.alter_topic(QUEUE, config={"record_bytes_max": 2000})
+            await asyncio.sleep(1)
+            large = replace(call(tasks, "large", priority=priority), arguments=Raw(b'"%b"' % (b"x" * 5000)))
+            with pytest.raises(RecordTooLarge):
+                await tasks._jobs.enqueue(large, is_named=True)
+            assert await tasks._jobs.read("large") is None
+            assert (await tasks._jobs.enqueue(call(tasks, "small", priority=priority), is_named=True)).is_new
 
     play(story)

@@ -46,7 +46,7 @@ class Owners(MemoryOwner):
         self.partition_of = lambda key: zlib.crc32(key.encode()) % partitions
         self.keys.is_local = lambda key: self.partition_of(key) == self._partition
         has_depth = world.variants.random() < 0.3
-        self.keys.may_reject = lambda _lane: has_depth
+        self.keys.may_reject = lambda _call: has_depth
         world.start(self._keep_time())
 
     def catch_up(self):

@@ -16,10 +16,11 @@ from typing import Final, Literal, NamedTuple
 from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Withdrawal
-from millpond._jobs.call import headers_of
+from millpond._jobs.call import TaskCall, headers_of
 from millpond._jobs.owner.commands import Sighting
 from millpond._jobs.owner.effects import Produce
 from millpond._jobs.ownership import MessageName
+from millpond._jobs.sizes import BESIDE_VALUE_BYTES
 from millpond._platform.background import Tasks
 from millpond.wire.companions import DEAD_LETTERS, Priority, companion, companion_id
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, QueueFull, UnknownTopic
@@ -124,11 +125,13 @@ class Lanes:
             raise UnknownTopic(topic=name)
         return image.topics[topic_id]
 
-    def may_reject(self, lane: str) -> bool:
+    def may_reject(self, call: TaskCall) -> bool:
         """Whether a caller has to wait for its job's first message (rule J3)."""
         image = self._image()
-        topic = image.topics.get(image.topic_ids.get(self.name_of(lane), b""))
+        topic = image.topics.get(image.topic_ids.get(self.name_of(call.lane), b""))
         if topic is None or image.feature_level < ONE_COMMIT_LEVEL:
+            return True
+        if len(call.arguments) + len(call.shape) + BESIDE_VALUE_BYTES > topic.config.record_bytes_max:
             return True
         return any(queue.depth or queue.depth_per_key for queue in topic.queues.values())
 

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from millpond._jobs.owner.change import Cold, KeyValue, LogSlice, Write
 from millpond._jobs.sizes import VALUE_BYTES_CEILING
@@ -25,6 +25,9 @@ from millpond.wire.records.slices import Slices
 from millpond_broker.core.keys.entries import NEVER
 from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
 from millpond_broker.storage.keys import IsCached, Read, RecordReader
+
+if TYPE_CHECKING:  # an embedded queue imports this module, and has no other use for msgspec
+    from millpond._jobs.call import TaskCall
 
 RECENT_BYTES_MAX: Final = 2 << 20
 """The latest records stay in memory up to this size, since the next command often needs them."""
@@ -66,7 +69,7 @@ class JobRecords:
         *,
         home: str = "",
         value_bytes_max: Callable[[], int] = lambda: VALUE_BYTES_CEILING,
-        may_reject: Callable[[str], bool] = lambda _lane: True,
+        may_reject: Callable[[TaskCall], bool] = lambda _call: True,
         log_start: Callable[[], int],
         is_cached: IsCached,
         is_local: Callable[[str], bool],

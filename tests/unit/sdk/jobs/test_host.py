@@ -76,7 +76,7 @@ async def test_nothing_is_produced_or_answered_before_the_commit(host):
 
 async def test_a_job_that_its_queue_cannot_reject_is_accepted_with_its_record(host):
     """Rule J3."""
-    host.keys.may_reject = lambda _lane: False
+    host.keys.may_reject = lambda _call: False
     host.produce = lambda _: asyncio.Event().wait()
     asking = host.enqueue("job")
     await until(lambda: host.status("job"))
@@ -89,7 +89,7 @@ async def test_a_job_that_its_queue_cannot_reject_is_accepted_with_its_record(ho
 
 async def test_a_job_that_is_cancelled_before_its_message_arrives_leaves_no_message(host):
     """Rule J3."""
-    host.keys.may_reject = lambda _lane: False
+    host.keys.may_reject = lambda _call: False
     host.commit.set_result(None)
     produce, may_arrive = host.produce, asyncio.Event()
 

@@ -94,8 +94,8 @@ class Partition(Protocol):
     def is_local(self, key: str) -> bool:
         """Whether commands for this key belong to this partition."""
 
-    def may_reject(self, lane: str) -> bool:
-        """Whether this lane may reject a new job's message, so that its caller has to wait (rule J3)."""
+    def may_reject(self, call: TaskCall) -> bool:
+        """Whether its lane may reject a new job's message, so that its caller has to wait (rule J3)."""
 
     def check_room(self, share: float = 1.0) -> None:
         """Raise TooManyKeys if the partition has this share of the keys that it may have."""

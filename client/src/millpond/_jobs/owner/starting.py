@@ -318,7 +318,7 @@ def _create(change: Change, call: TaskCall, request: Request) -> None:
     owned = Owned(
         request=request.id,
         home=change.partition.home,
-        is_refusable=not request.passes_depth and change.partition.may_reject(call.lane),
+        is_refusable=not request.passes_depth and change.partition.may_reject(call),
         trace=request.trace,
         baggage=request.baggage,
     )

@@ -11,6 +11,7 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from millpond._jobs.backend_types import ABSENT, Put, Stored, Withdrawal
+from millpond._jobs.call import TaskCall
 from millpond._jobs.owner.change import Change, KeyValue, LogSlice, Write
 from millpond._jobs.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
 from millpond._jobs.owner.effects import Effect, Produce
@@ -111,7 +112,7 @@ class MemoryKeys:
     def is_local(self, _key: str) -> bool:
         return True
 
-    def may_reject(self, _lane: str) -> bool:
+    def may_reject(self, _call: TaskCall) -> bool:
         return True  # nothing is gained by responding before the message is in its queue
 
     def check_space(self, size_bytes: int, need: Need) -> None:
