@@ -1,6 +1,7 @@
 """Jobs that their owners accept with one commit, and many jobs of one order value, on simulated brokers."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from msgspec import Raw
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from millpond._jobs.call import NULL, TaskCall
 from millpond._jobs.owner.ordering import _decode_link, decode_line
 from millpond.errors import InvalidRequest, QueueFull, RecordTooLarge
-from millpond.tasks import TaskAdmin
+from millpond.tasks import App, TaskAdmin
 from millpond.tasks._rules.batches import enqueue_batch, plan
 from millpond.wire.jobs import LINE
 from millpond_broker.jobs.lanes import Lanes
@@ -174,5 +175,47 @@ def test_a_job_that_is_too_large_for_its_queue_is_rejected(priority):
                 await tasks._jobs.enqueue(large, is_named=True)
             assert await tasks._jobs.read("large") is None
             assert (await tasks._jobs.enqueue(call(tasks, "small", priority=priority), is_named=True)).is_new
+
+    play(story)
+
+
+@pytest.fixture
+def slow_messages(monkeypatch):
+    """Lets each message of an owner take a second to reach its queue."""
+    append = Lanes._append
+
+    async def append_later(lanes, requests):
+        await asyncio.sleep(1)
+        return await append(lanes, requests)
+
+    monkeypatch.setattr(Lanes, "_append", append_later)
+
+
+@pytest.mark.usefixtures("slow_messages")
+def test_a_purge_drops_a_job_that_was_just_accepted():
+    """Rule J3."""
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            await tasks._jobs.enqueue(call(tasks, "a"), is_named=True)
+            assert await client.admin.purge(QUEUE, QUEUE) == 1
+
+    play(story)
+
+
+@pytest.mark.usefixtures("slow_messages")
+def test_a_burst_worker_stays_for_a_job_that_was_just_accepted():
+    """Rule J3."""
+
+    async def story(_world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            worker = App("shop").running(burst=True)
+            worker._lane_workers["default"] = None
+            await tasks._jobs.enqueue(call(tasks, "a"), is_named=True)
+            stopping = asyncio.ensure_future(worker._stop_when_empty(tasks._port, SimpleNamespace(handled=0)))
+            await asyncio.sleep(10)
+            assert not stopping.done()
+            await tasks._jobs.cancel("a", "default")
+            await stopping
 
     play(story)

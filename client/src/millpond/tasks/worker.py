@@ -39,6 +39,7 @@ from millpond._platform.system import usable_cores
 from millpond._runner import running as runner
 from millpond._runner.termination import has_signal, on_sigterm
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.owner_client import flush_messages
 from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer
 from millpond.tasks._steps.timers import check_loop
 from millpond.tasks._tracebacks import log_error
@@ -532,6 +533,7 @@ class Worker:
             await asyncio.sleep(BURST_SECONDS)
             with suppress(MillpondError):
                 is_relaying = any(outbox.is_busy for outbox in self._app.outboxes)
+                await flush_messages(backend)
                 counts = [await backend.count(lane) for lane in list(self._lane_workers)]
                 has_jobs_away = any(gate.has_jobs_away for gate in self._gates.values())
                 has_messages = any(count["ready"] or count["leased"] for count in counts)

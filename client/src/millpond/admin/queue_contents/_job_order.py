@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final, Literal
 from millpond._core.admin.found_records import Stored
 from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.ids import STATE_PARTITIONS, placed
-from millpond._jobs.owner.commands import Counted, CountJobs, decode_answer
+from millpond._jobs.owner.commands import Counted, CountJobs, Flush, decode_answer
 from millpond._jobs.owner.ordering import decode_line
 from millpond._jobs.selection import Selection
 from millpond._jobs.status import decode_status
 from millpond.admin.queue_contents._task_queues import Chosen, JobReader
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownTopic
+from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 from millpond.wire.jobs import JOB, LINE
 from millpond.wire.records.record import TopicPartition
 
@@ -40,8 +41,10 @@ async def check(
     orders: set[str] = set()
     # A caller may change messages that it cannot read, and an app without ordered jobs may have no state.
     with suppress(Forbidden, UnknownTopic):
-        if action == "purge" and isinstance(chosen, Chosen) and not await _may_have_waiting_jobs(state):
-            return
+        if action == "purge" and isinstance(chosen, Chosen):
+            await _flush_messages(state)
+            if not await _may_have_waiting_jobs(state):
+                return
         async for call in _ordered_calls(reader, topic, chosen):
             if action == "purge" and await _may_have_jobs_behind(state, call):
                 raise InvalidRequest(
@@ -54,6 +57,14 @@ async def check(
                     f" use: millpond tasks retry {app} --queue {call.queue}"
                 )
             orders.add(call.order)
+
+
+async def _flush_messages(state: LazyTable[bytes, bytes]) -> None:
+    """Wait until the queues have the jobs that were just accepted, so that a purge finds them (rule J3)."""
+    commands = [Flush(placed("", partition)) for partition in range(STATE_PARTITIONS)]
+    if state._connection.view.feature_level >= ONE_COMMIT_LEVEL:  # noqa: SLF001 - it is not for programs
+        with suppress(Forbidden):
+            await state._ask([(it.key, encode(it)) for it in commands])  # noqa: SLF001 - as above
 
 
 async def _may_have_waiting_jobs(state: LazyTable[bytes, bytes]) -> bool:
