@@ -185,8 +185,6 @@ class Signature:
                 self._check_fields(name, data)
             if shape is None or shape.copy is None:
                 return self._normalized(name, value, data), None if isinstance(value, _SETS) else shape
-        except InvalidArguments:  # it is a TypeError too
-            raise
         except (InvalidRecord, Unstorable, TypeError, RecursionError) as error:
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
         if isinstance(value, _SETS):
