@@ -3,7 +3,7 @@
 import pytest
 from aiokafka.partitioner import murmur2
 
-from millpond.wire.partitioner import KEY_HASHES, partition_for
+from millpond.wire.partitioner import HASH_OF, KEY_HASHES, partition_for
 
 WIDE = 1 << 40
 """More partitions than there are hashes: the partition is the hash itself."""
@@ -68,3 +68,9 @@ def test_murmur2_places_keys_of_every_length_as_a_client_of_kafka_does() -> None
         for first in (0, 127, 128, 255):
             key = bytes((first + 37 * index) & 0xFF for index in range(size))
             assert KEY_HASHES["murmur2"](key, WIDE) == murmur2(key) & 0x7FFF_FFFF
+
+
+@pytest.mark.parametrize("name", KEY_HASHES)
+def test_a_producers_direct_hash_places_keys_alike(name):
+    place, keys = KEY_HASHES[name], [b"", b"\xff" * 7, *(b"key %d" % number for number in range(100))]
+    assert [HASH_OF[place](key) for key in keys] == [place(key, WIDE) for key in keys]

@@ -42,7 +42,7 @@ from millpond.wire.errors import (
     UnknownPartition,
     caused,
 )
-from millpond.wire.partitioner import hasher_of
+from millpond.wire.partitioner import HASH_OF
 from millpond.wire.records.header import RECORDS_MAX
 from millpond.wire.records.record import NO_HEADERS, Headers, headers_of
 
@@ -521,7 +521,8 @@ class TopicIntake:
     def __init__(self, accumulator: Accumulator, view: TopicView) -> None:
         self.accumulator = accumulator
         self.view = view
-        self.hash_key = hasher_of(view.key_placer)
+        self.hash_key = HASH_OF.get(view.key_placer, view.partition_for)
+        """For a `key_hash` of a later version, it raises UnsupportedFormat."""
         self._can_move = False
         """Whether the topic has several partitions, so that a batch can move to another."""
         self.hot: PendingBatch | None = None
@@ -557,7 +558,7 @@ class TopicIntake:
     def follow(self, topic: TopicView, view: ClusterView) -> None:
         """Apply new metadata of this topic, or of a new topic with the same name."""
         self.view = topic
-        self.hash_key = hasher_of(topic.key_placer)
+        self.hash_key = HASH_OF.get(topic.key_placer, topic.partition_for)
         self._can_move = len(topic.partitions) > 1
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
         self._batch_bytes_max = min(batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES)
