@@ -67,9 +67,7 @@ if sys.platform != "win32" and hasattr(time, "clock_gettime"):
     _MONOTONIC: Final = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
     _WALL_CLOCK: Final = 5 if sys.platform == "linux" else time.CLOCK_REALTIME
 
-    def monotonic() -> float:
-        """Return the seconds of the system's monotonic clock."""
-        return time.clock_gettime(_MONOTONIC)
+    monotonic: Callable[[], float] = partial(time.clock_gettime, _MONOTONIC)  # called for each record
 
     def wall_clock() -> float:
         """Return the seconds since 1970 by the system's clock."""

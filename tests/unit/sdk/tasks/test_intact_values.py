@@ -6,6 +6,7 @@ import random
 from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -58,7 +59,7 @@ def test_a_value_gets_the_same_json_and_shape_as_from_the_full_comparison(monkey
         found = [outcomes(value, quick) for value in values]
         full._as_plain = lambda _: None
         with monkeypatch.context() as patch:
-            patch.setattr(storing, "_shape_if_intact", lambda *_: storing._UNKNOWN)
+            patch.setattr(storing, "shape_of_intact", Mock(side_effect=storing.NotIntact))
             assert found == [outcomes(value, full) for value in values], f"seed {seed}"
         with_shapes += sum(isinstance(sent, tuple) and sent[1] is not None for sent, *_ in found)
     assert with_shapes > 100

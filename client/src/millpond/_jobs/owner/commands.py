@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import Raw, Struct, field, json
 
-from millpond._jobs.backend_types import Place
+from millpond._jobs.backend_types import Found, Place
 from millpond._jobs.call import NULL, Pause, TaskCall
 from millpond._jobs.history import Entry
 from millpond._jobs.ids import UNIQUE
@@ -61,6 +61,11 @@ class Sighting(Struct, frozen=True, omit_defaults=True):
     """Whether the topic with the queue's name is still the one to which the message was produced. If it is
     missing or another one, `place` is `settled`.
     """
+
+
+def sighting_of(found: Found | None) -> Sighting | None:
+    """Return what an owner has to know about a message that was found."""
+    return None if found is None else Sighting(found.place, found.failures, found.reason)
 
 
 class _Command(Struct, frozen=True, omit_defaults=True, tag_field="command", tag=str.lower):

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from millpond._jobs.backend_types import Found, Withdrawal
+from millpond._jobs.backend_types import Withdrawal
 from millpond._jobs.owner.commands import (
     Accepted,
     Answer,
@@ -54,11 +54,6 @@ class EffectBackend(Protocol):
 
     async def send(self, commands: Sequence[Command]) -> list[Answer]:
         """Have commands decided by their owners."""
-
-
-def sighting_of(found: Found | None) -> Sighting | None:
-    """Return what an owner has to know about a message that was found."""
-    return None if found is None else Sighting(found.place, found.failures, found.reason)
 
 
 async def perform(backend: EffectBackend, effect: Effect) -> Outcome:

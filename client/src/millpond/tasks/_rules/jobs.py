@@ -38,8 +38,8 @@ from millpond._jobs.owner.commands import (
     Unconverted,
     Unknown,
     Withdrawn,
+    sighting_of,
 )
-from millpond._jobs.owner.performing import sighting_of
 from millpond._jobs.ownership import Request, Watcher, trace_fields
 from millpond._jobs.sizes import VALUE_BYTES_MAX, too_large
 from millpond._jobs.status import JobInfo, State, Status, View, concluded, remembered_ms, stamp_of

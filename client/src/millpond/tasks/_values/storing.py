@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from msgspec import Raw, json
+from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, encode
@@ -58,7 +58,6 @@ from millpond.wire.time_subclasses import plain_time
 _HOOKS: Final = ("__pydantic_validator__", "__post_init__", "__attrs_attrs__")
 """A class with one of these attributes may change its fields when it is read."""
 _SAME: Final = Shape()
-_UNKNOWN: Final = Shape(lost="it has not been compared")
 TOO_LARGE: Final = "it is too large to be sent with its type information; send less, or raise value_bytes_max"
 _SETS: Final = frozenset(("set", "frozenset"))
 _ERRORS: Final = (TypeError, ValueError, ArithmeticError, RecursionError, InvalidRecord)
@@ -78,9 +77,11 @@ def stored_value(
             return _stored_by_pydantic(value, converter)
     if converter is not None:
         with suppress(Unstorable, *_ERRORS):
-            data, read, _, shape = _written(value, converter, keeps_floats=False)
-            if shape is _UNKNOWN:
-                shape = _Comparison(is_open=has_part(converter, OPEN), keeps_types=True).shape_of(value, read)
+            written = _write(value, converter, keeps_floats=False)
+            data, shape = written.data, written.shape
+            if not written.is_intact:
+                comparison = _Comparison(is_open=has_part(converter, OPEN), keeps_types=True)
+                shape = comparison.shape_of(value, written.read)
             encoded = encode(shape)
             if len(data) + len(encoded) <= bytes_max:
                 return StoredValue(Raw(data), Raw(encoded))
@@ -89,25 +90,28 @@ def stored_value(
     return StoredValue(plain, Raw(encode(shape)))
 
 
-def _written(
-    value: object, converter: Json[Any], *, keeps_floats: bool
-) -> tuple[bytes, Any, bool, Shape | None]:
-    """Return the JSON of a value, what is read from it, whether that equals the value, and the shape. That is
-    `_UNKNOWN` unless the value is intact. Raises InvalidRecord.
-    """
+class _Written(Struct):
+    """The JSON of a value, and what is read from it. Only an intact value has its shape already."""
+
+    data: bytes
+    read: Any
+    is_equal: bool = True
+    is_intact: bool = True
+    shape: Shape | None = None
+
+
+def _write(value: object, converter: Json[Any], *, keeps_floats: bool) -> _Written:
+    """Raises InvalidRecord."""
     if data := converter._encode_plain(value):  # noqa: SLF001 - not for users
-        return data, value, True, shape_of_intact(value, value) if has_part(converter, OPEN) else None
+        shape = shape_of_intact(value, value) if has_part(converter, OPEN) else None
+        return _Written(data, value, shape=shape)
     data, read, is_equal = converter._round_trip(value, keeps_floats=keeps_floats)  # noqa: SLF001 - as above
     if is_equal and (type(read) is type(value) in SCALARS or _is_same_json(value, read)):
-        return data, read, True, None
-    return data, read, is_equal, _shape_if_intact(value, read)
-
-
-def _shape_if_intact(sent: object, read: object) -> Shape | None:
+        return _Written(data, read)
     try:
-        return shape_of_intact(sent, read)
+        return _Written(data, read, is_equal, shape=shape_of_intact(value, read))
     except (NotIntact, *_ERRORS):
-        return _UNKNOWN
+        return _Written(data, read, is_equal, is_intact=False)
 
 
 def _stored_without_annotation(value: object) -> StoredValue:
@@ -149,9 +153,10 @@ def sent_value(
     that does not fit its annotation, and Unstorable for one that would not arrive as it is.
     """
     is_open = has_part(converter, OPEN)
-    data, read, is_equal, shape = _written(value, converter, keeps_floats=is_open)
-    if shape is not _UNKNOWN:
-        return data, shape, True
+    written = _write(value, converter, keeps_floats=is_open)
+    if written.is_intact:
+        return written.data, written.shape, True
+    data, read, is_equal = written.data, written.read, written.is_equal
     converts_all = type(read) in SCALARS or not has_part(converter, BEYOND_EQUALITY)
     if is_equal and converts_all and not is_plain_json(converter):
         return data, None, False
@@ -318,8 +323,9 @@ class _Comparison:
                 sent = list(sent)
             else:
                 read = self._converted(read, kind)
-                if has_fields(kind) and (intact := _shape_if_intact(sent, read)) is not _UNKNOWN:
-                    return replace(intact or _SAME, type=name)
+                if has_fields(kind):
+                    with suppress(NotIntact, *_ERRORS):
+                        return replace(shape_of_intact(sent, read) or _SAME, type=name)
         elif type(sent) is not type(read) and is_described_by_class(type(read)):
             self._converted_models += 1
             if isinstance(sent, type(read)) or is_other_model(sent, read):

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from millpond._jobs.backend_types import ABSENT, Put, Stored, Withdrawal
 from millpond._jobs.call import TaskCall
 from millpond._jobs.owner.change import Change, KeyValue, LogSlice, Write
-from millpond._jobs.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
+from millpond._jobs.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting, sighting_of
 from millpond._jobs.owner.effects import Effect, Produce
 from millpond._jobs.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
-from millpond._jobs.owner.performing import perform, sighting_of
+from millpond._jobs.owner.performing import perform
 from millpond._jobs.ownership import MessageName
 from millpond._jobs.status import JOB
 from millpond.wire.errors import OperationTimeout

@@ -29,9 +29,9 @@ from millpond._jobs.owner.commands import (
     Later,
     Sighting,
     decode_client_command,
+    sighting_of,
 )
 from millpond._jobs.owner.effects import Produce
-from millpond._jobs.owner.performing import sighting_of
 from millpond._jobs.ownership import MessageName
 from millpond._jobs.sizes import BESIDE_VALUE_BYTES, VALUE_BYTES_CEILING
 from millpond._jobs.status import JOB, decode_status
