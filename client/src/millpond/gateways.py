@@ -26,7 +26,7 @@ from millpond._jobs.status import JobInfo, View
 from millpond._platform.memory_budget import Borrower, MemoryBudget
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
 from millpond._transport.connection.authorization import NoToken, SharedToken
 from millpond._transport.connection.tls import ClientTls, tls_files
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
@@ -54,7 +54,7 @@ from millpond.consumer import Consumer
 from millpond.table import Table
 from millpond.tasks._rules.batches import find_batch, jobs_in
 from millpond.tasks._rules.describing import described
-from millpond.wire.amounts import seconds_in
+from millpond.wire.amounts import seconds_in, setting_in_words, typed_setting
 from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
 from millpond.wire.credentials import JWT_BYTES_MAX, issuer_of, without_secrets
 from millpond.wire.demand import uncounted
@@ -62,7 +62,7 @@ from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
 from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.names import is_reserved_name
-from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, lineage_of, topic_mark_of
+from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, is_managed_setting, lineage_of, topic_mark_of
 from millpond.wire.positions import CUT, positions_in
 from millpond.wire.records.batch import (
     Batch,
@@ -139,6 +139,7 @@ __all__ = [
     "committed_offsets",
     "companion",
     "compress",
+    "count_from",
     "covers",
     "declared_body_bytes",
     "decode_batch",
@@ -155,6 +156,7 @@ __all__ = [
     "group_delegate",
     "is_built_in",
     "is_hole",
+    "is_managed_setting",
     "is_ordinary",
     "is_reserved_name",
     "issuer_of",
@@ -173,9 +175,11 @@ __all__ = [
     "seconds_in",
     "seek_with_epoch",
     "set_offsets",
+    "setting_in_words",
     "time_out_without_progress",
     "topic_mark_of",
     "transaction_delegate",
+    "typed_setting",
     "uncounted",
     "unmapped",
     "view_of",
@@ -216,6 +220,16 @@ async def find_topic(client: Client, name: str, timeout: Duration | None = None)
     """Return a topic, asking the cluster if the client does not know it yet. Raises UnknownTopic."""
     connection = client.connection
     return await connection.topic(name, connection.deadline(timeout))
+
+
+async def count_from(client: Client, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+    """Return how many records each partition has from an offset on. This is the lag of a reader there."""
+    questions = [
+        OffsetQuestion(await find_topic(client, key.topic), key.partition, next_offset=at, uncommitted=True)
+        for key, at in offsets.items()
+    ]
+    logs = await list_offsets(client.connection, questions, client.connection.deadline(None))
+    return {key: log.waiting_records or 0 for key, log in logs.items()}
 
 
 async def ask_offsets(

@@ -30,6 +30,10 @@ def tab(page, name):
     return page.get_by_role("navigation", name="Tabs").get_by_role("link", name=name)
 
 
+def stat(page, label):
+    return page.locator(".stat", has_text=label).locator("b")
+
+
 def dialog(page):
     return page.get_by_role("dialog")
 

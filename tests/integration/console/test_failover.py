@@ -5,13 +5,9 @@ import re
 from playwright.sync_api import expect
 
 from millpond.testing import LocalCluster
-from tests.integration.console.looking import MARKUP, elements_from_markup, rows
+from tests.integration.console.looking import MARKUP, elements_from_markup, rows, stat
 from tests.support.gateway import running
 from tests.support.waiting import block_until
-
-
-def stat(page, label):
-    return page.locator(".stat", has_text=label).locator("b")
 
 
 def test_open_pages_show_a_failover_the_catch_up_and_the_loss_of_the_controller(console):

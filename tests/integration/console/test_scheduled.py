@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from playwright.sync_api import expect
 
@@ -31,7 +33,13 @@ def with_schedules(gateway):
             "timezone": "Europe/Berlin",
             "value": {"report": "sales"},
         },
-        {"id": "reminder", "delay": 43_200, "value": "pay the invoice", "headers": {"tenant": FOREIGN}},
+        {
+            "id": "reminder",
+            "delay": 43_200,
+            "key": "anna",
+            "value": "pay the invoice",
+            "headers": {"tenant": FOREIGN},
+        },
         {"id": AWKWARD_ID, "delay": 86_400, "key": BINARY, "value": BINARY},
     ]
     gateway.ok("POST", f"/v1/topics/{name}/messages", messages)
@@ -44,8 +52,12 @@ def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, c
     expect(rows(page)).to_have_count(3)
     expect(rows(page, "reminder")).to_contain_text("in 12 h")
     expect(rows(page, "yearly-report")).to_contain_text("0 3 1 1 * Europe/Berlin")
+    expect(rows(page, "reminder")).to_contain_text(re.compile("anna.*pay the invoice"))
+    button(rows(page, "reminder"), "Cancel").click()
+    expect(dialog(page)).to_contain_text(re.compile("anna.*pay the invoice"))
+    page.keyboard.press("Escape")
     rows(page, "reminder").locator("[aria-expanded]").click()
-    expect(page.locator("main")).to_contain_text("pay the invoice")
+    expect(page.locator("main")).to_contain_text(FOREIGN)
     console.check("scheduled")
     button(rows(page, MARKUP), "Cancel").click()
     expect(dialog(page)).to_contain_text(AWKWARD_ID)

@@ -18,15 +18,11 @@ def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, clien
     console.expect_refusal(400)
     console.expect_refusal(404)  # a refresh may meet the deletion
     topic = gateway.topic(partitions=2)
-    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "x"}] * 7)
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"key": "k", "value": "x"}] * 7)
     page = console.open(f"/topics/{topic}?tab=settings")
     dialog = page.get_by_role("dialog")
     page.get_by_role("button", name="Change retention_ms").click()
-    dialog.get_by_label("Value").fill("soon")
-    dialog.get_by_role("button", name="Save").click()
-    expect(dialog.get_by_role("alert")).to_contain_text("retention_ms")
-    dialog.get_by_label("Value").fill("3600000")
-    expect(dialog).to_contain_text("7 messages")
+    dialog.get_by_label("Value").fill("1h")
     dialog.get_by_role("button", name="Save").click()
     expect(page.get_by_role("row").filter(has_text="retention_ms changed")).to_contain_text("1 h")
     assert client.admin.describe_topic(topic).config["retention_ms"] == "3600000"
@@ -34,6 +30,8 @@ def test_a_topic_is_changed_and_deleted_after_a_question(console, gateway, clien
 
     page.get_by_role("link", name="Partitions").click()
     page.get_by_role("button", name="Add partitions").click()
+    dialog.get_by_role("button", name="Add").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("Reorder keys")
     dialog.get_by_label("Reorder keys").check()
     dialog.get_by_role("button", name="Add").click()
     expect(page.get_by_role("link", name="Partition 2")).to_be_visible()
@@ -189,9 +187,9 @@ def test_a_reader_sees_no_button_that_changes_anything(console, gateway):
 
 def test_found_messages_are_downloaded_and_stay_text_in_a_spreadsheet(console, gateway):
     topic = gateway.topic()
-    keys = {"=1+1": "'=1+1", " @x": "' @x", "007": "'007", "a;-b": "a;'-b", 'Mü,"x"': 'Mü,"x"'}
-    rewritten = ("TRUE", "Jan 5", "$5", "(5)", "5 €", "12:30 PM", "1e5", "2026-01-02T03:04:05Z")
-    keys |= {key: f"'{key}" for key in rewritten} | {key: key for key in ("May", "18f5e7", "order 5")}
+    formulas = ("=1+1", " @x", "-1+2", "+A1", "\t=1")
+    texts = ("19.90", "-5", "-1.5e3", "007", "a;-b", 'Mü,"x"', "Jan 5", "list:\n- one\n= two")
+    keys = {key: f"'{key}" for key in formulas} | {key: key for key in texts}
     sent = [{"key": key, "value": json.dumps({"user": {"name": "Müller"}})} for key in keys]
     more = [{"value": {"user": {"name": name}}} for name in ("Müller", "Maier") for _ in range(60)]
     gateway.ok("POST", f"/v1/topics/{topic}/messages", sent + more)
@@ -203,7 +201,7 @@ def test_found_messages_are_downloaded_and_stay_text_in_a_spreadsheet(console, g
     def download(kind):
         with page.expect_download() as started:
             page.get_by_role("button", name=f"Download {kind}").click()
-        return started.value.path().read_text(encoding="utf-8-sig").splitlines()
+        return started.value.path().read_text(encoding="utf-8-sig").splitlines(keepends=True)
 
     assert [row["key"] for row in csv.DictReader(download("CSV"))] == [*keys.values(), *[""] * 60]
     assert [json.loads(line)["key"] for line in download("JSON")] == [*keys, *[None] * 60]
@@ -272,7 +270,8 @@ def test_json_is_stored_as_it_was_typed(console, gateway, client):
         dialog.get_by_label("Value").fill(text)
         dialog.get_by_role("button", name="Send").click()
         expect(dialog).to_have_count(0)
-    expect(rows_of(page).locator("td.wide")).to_contain_text(["null or tombstone", '"1042"'])
+    shown = ['{"b":1.0,"2":"Müller ü"}', '{"base64":"AA=="}', "null", '"1042"']
+    expect(rows_of(page).locator("td.wide")).to_have_text(shown)
     with client.consumer(topic, start="beginning", stop="end") as consumer:
         stored = [(record.value, record.headers["content-type"]) for record in consumer]
     assert stored == [(text.encode(), b"application/json") for text in typed]

@@ -208,6 +208,11 @@ class Counter:
         age_ms = round(Lag(records, timestamp).seconds(self._now_ms) * 1000)
         return Waiting(age_ms, records, first_offset)
 
+    def total(self) -> tuple[int, bool]:
+        """Return the number of records in the log, and whether it may include transaction markers."""
+        start, end = self._bounds.log_start, self._bounds.high_watermark
+        return self._transactions.count_records(start, end), not self._transactions.is_count_exact(start)
+
     def held(self) -> int:
         """Return how many records consumers cannot read yet because an open transaction precedes them."""
         return self._transactions.count_held(self._bounds.high_watermark)

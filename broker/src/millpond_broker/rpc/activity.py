@@ -118,6 +118,7 @@ class ActivityService:
                 yield pb.TopicFigures(
                     topic=topic,
                     messages=counts["messages"],
+                    is_estimate=counts["estimates"] > 0,
                     size_bytes=counts["size_bytes"],
                     records_in=activity.history.rate(Series(topic, "", "records_in"), recent),
                     scheduled=counts["pending"],

@@ -105,9 +105,10 @@ class OffsetService:
             replica_ends = None
             if query.with_replicas:
                 replica_ends = self._broker.topics().replica_ends(*key)
-            size_bytes = None
+            size_bytes, total, is_estimate = None, None, False
             if query.with_size:
                 size_bytes = self._broker.topics().size_bytes(*key)
+                total, is_estimate = counter.total()
             # Each offset in the answer comes with its leader epoch (rule 3).
             reported = [bounds.log_start, bounds.high_watermark]
             if offset is not None:
@@ -128,6 +129,8 @@ class OffsetService:
             held_records=counter.held(),
             next_record=next_record,
             size_bytes=size_bytes,
+            records=total,
+            is_estimate=is_estimate,
             epochs=epochs,
             end_of_earlier=end_of_earlier,
             diverged_at=None if next_offset == query.next_offset else next_offset,

@@ -114,7 +114,9 @@ class Activity:
                 continue
             if log.log_end:
                 counts = counts_by_topic.setdefault(partition.name.topic, Counter())
-                counts["messages"] += max(0, partition.high_watermark - log.log_start)
+                transactions = log.producers.transactions
+                counts["messages"] += transactions.count_records(log.log_start, partition.high_watermark)
+                counts["estimates"] += not transactions.is_count_exact(log.log_start)
                 counts["size_bytes"] += log.size_bytes
         return counts_by_topic
 

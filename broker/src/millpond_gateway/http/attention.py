@@ -376,8 +376,6 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
     name, noun = (name, "message") if app is None else (_capital(_name_of(queue.topic)), "job")
     backlog = queue.ready + queue.waiting
     age = f"The oldest {noun} has waited for {duration_in_words(queue.oldest_seconds)}." if backlog else ""
-    reason = queue.reason.partition("\n")[0]
-    cause = reason and f"The most frequent failure so far: {reason}"
     if failing := queue.failing:
         text = f"{name} keeps failing."
         yield finding("queue_failing", "critical", text, _failures_in_words(failing), failing.failed)
@@ -386,17 +384,17 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
         if app is not None:
             where = _name_of(queue.topic).replace(f" of app {app}", "")
             text = f"App {app} has {_counted(count, 'failed job')} in its {where}."
-        yield finding("dead_letters", "warning", text, cause, count)
+        yield finding("dead_letters", "warning", text, "", count)
     if queue.is_at_depth:
         advice = f"Its depth is {_counted(queue.depth or 0, noun)}. Let workers catch up, or raise the depth."
         text = f"{name} is full, and refuses new {noun}s."
         yield finding("queue_at_depth", "critical", text, advice, backlog + queue.leased)
     if queue.full:
         text = f"{name} delivers no new {noun}s, because too many are with workers."
-        yield finding("queue_full", "critical", text, cause, queue.waiting)
+        yield finding("queue_full", "critical", text, "", queue.waiting)
     if queue.has_stuck_keys:
         text = f"{name} has {_counted(queue.blocked_keys, 'blocked key')}."
-        yield finding("keys_blocked", "warning", text, f"{age} {cause}".strip(), queue.blocked_keys)
+        yield finding("keys_blocked", "warning", text, age, queue.blocked_keys)
     if count := queue.paused_keys:
         yield finding("keys_paused", "warning", f"{name} has {_counted(count, 'paused key')}.", age, count)
     if queue.paused:

@@ -52,6 +52,10 @@ class Message(msgspec.Struct, kw_only=True):
     decoded: Annotated[
         Any, msgspec.Meta(description="The value as JSON, if it names a registered schema, such as Avro.")
     ] = msgspec.field(default_factory=lambda: msgspec.UNSET)
+    is_json: Annotated[
+        bool | msgspec.UnsetType,
+        msgspec.Meta(description="Present, and false, if a tombstone or other bytes are labelled as JSON."),
+    ] = msgspec.UNSET
 
 
 async def messages_of(
@@ -66,16 +70,18 @@ def message_of(record: Record[bytes | None, bytes | None], decoded: bytes | None
     """Convert a record to its JSON form. `decoded` is the JSON of a value with a schema."""
     headers = record.headers
     value = record.value
-    is_json = value is not None and len(headers) > 0 and headers.get(CONTENT_TYPE) == JSON
+    is_labelled = len(headers) > 0 and headers.get(CONTENT_TYPE) == JSON
+    shown = _json_or_text(value) if is_labelled and value is not None else json_of(value)
     return Message(
         topic=record.topic,
         partition=record.partition,
         offset=record.offset,
         timestamp=record.timestamp,
         key=json_of(record.key),
-        value=_json_or_text(value) if is_json and value is not None else json_of(value),
+        value=shown,
         headers=_headers_to_json(headers),
         decoded=msgspec.UNSET if decoded is None else msgspec.Raw(decoded),
+        is_json=False if is_labelled and type(shown) is not msgspec.Raw else msgspec.UNSET,
     )
 
 

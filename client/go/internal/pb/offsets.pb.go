@@ -293,7 +293,12 @@ type PartitionOffsets struct {
 	DivergedAt *int64 `protobuf:"varint,15,opt,name=diverged_at,json=divergedAt,proto3,oneof" json:"diverged_at,omitempty"`
 	// No record from this offset on, of those that were committed when the query arrived, has a timestamp before
 	// its `earlier_than`. The first such query can take long; if it times out, the next one continues its work.
-	EndOfEarlier  *int64 `protobuf:"varint,16,opt,name=end_of_earlier,json=endOfEarlier,proto3,oneof" json:"end_of_earlier,omitempty"`
+	EndOfEarlier *int64 `protobuf:"varint,16,opt,name=end_of_earlier,json=endOfEarlier,proto3,oneof" json:"end_of_earlier,omitempty"`
+	// The number of offsets below the high watermark, without transaction markers and aborted records.
+	// Absent: the query had no with_size.
+	Records *int64 `protobuf:"varint,17,opt,name=records,proto3,oneof" json:"records,omitempty"`
+	// `records` may include some old transaction markers.
+	IsEstimate    bool `protobuf:"varint,18,opt,name=is_estimate,json=isEstimate,proto3" json:"is_estimate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -440,6 +445,20 @@ func (x *PartitionOffsets) GetEndOfEarlier() int64 {
 	return 0
 }
 
+func (x *PartitionOffsets) GetRecords() int64 {
+	if x != nil && x.Records != nil {
+		return *x.Records
+	}
+	return 0
+}
+
+func (x *PartitionOffsets) GetIsEstimate() bool {
+	if x != nil {
+		return x.IsEstimate
+	}
+	return false
+}
+
 // Leaders keep these timings for the most recent batches that they accepted from producers.
 type WrittenTimes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -533,7 +552,7 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\r_earlier_than\"u\n" +
 	"\x13ListOffsetsResponse\x127\n" +
 	"\aoffsets\x18\x01 \x03(\v2\x1d.millpond.v1.PartitionOffsetsR\aoffsets\x12%\n" +
-	"\fbroker_start\x18\x02 \x01(\x06B\x020\x01R\vbrokerStart\"\xb8\a\n" +
+	"\fbroker_start\x18\x02 \x01(\x06B\x020\x01R\vbrokerStart\"\x84\b\n" +
 	"\x10PartitionOffsets\x12\x1b\n" +
 	"\tlog_start\x18\x01 \x01(\x03R\blogStart\x12%\n" +
 	"\x0ehigh_watermark\x18\x02 \x01(\x03R\rhighWatermark\x12\x17\n" +
@@ -556,7 +575,10 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\x06epochs\x18\x0e \x03(\v2).millpond.v1.PartitionOffsets.EpochsEntryR\x06epochs\x12$\n" +
 	"\vdiverged_at\x18\x0f \x01(\x03H\x06R\n" +
 	"divergedAt\x88\x01\x01\x12)\n" +
-	"\x0eend_of_earlier\x18\x10 \x01(\x03H\aR\fendOfEarlier\x88\x01\x01\x1a>\n" +
+	"\x0eend_of_earlier\x18\x10 \x01(\x03H\aR\fendOfEarlier\x88\x01\x01\x12\x1d\n" +
+	"\arecords\x18\x11 \x01(\x03H\bR\arecords\x88\x01\x01\x12\x1f\n" +
+	"\vis_estimate\x18\x12 \x01(\bR\n" +
+	"isEstimate\x1a>\n" +
 	"\x10ReplicaEndsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1a9\n" +
@@ -570,7 +592,9 @@ const file_millpond_v1_offsets_proto_rawDesc = "" +
 	"\f_next_recordB\r\n" +
 	"\v_size_bytesB\x0e\n" +
 	"\f_diverged_atB\x11\n" +
-	"\x0f_end_of_earlier\"y\n" +
+	"\x0f_end_of_earlierB\n" +
+	"\n" +
+	"\b_records\"y\n" +
 	"\fWrittenTimes\x12\x1f\n" +
 	"\vreceived_ms\x18\x01 \x01(\x03R\n" +
 	"receivedMs\x12\x1f\n" +

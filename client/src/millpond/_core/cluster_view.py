@@ -85,6 +85,11 @@ class TopicView(NamedTuple):
         return self.config.get("cleanup_policy", "delete") != "delete"
 
     @property
+    def has_gaps(self) -> bool:
+        """Whether compaction or an erasure may have removed records, whose offsets are still counted."""
+        return self.compacted or self.last_erasure > 0
+
+    @property
     def key_hash(self) -> str:
         """The name of the hash by which keys choose their partitions."""
         return self.config.get("key_hash", "murmur3")

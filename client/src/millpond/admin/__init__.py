@@ -92,8 +92,8 @@ COMPACTION_SECONDS_MAX: Final = 3600.0
 class PartitionDescription:
     """The replicas and log offsets of one partition.
 
-    The offsets and `size_bytes` are None if the call does not fetch them, as with `Admin.list_topics`, or if
-    the leader did not respond.
+    The offsets, `size_bytes` and `messages` are None if the call does not fetch them, as with
+    `Admin.list_topics`, or if the leader did not respond.
     """
 
     partition: int
@@ -123,10 +123,15 @@ class PartitionDescription:
     """The copy rate in bytes per second that the reassignment shares with other moves, or 0."""
     size_bytes: int | None = field(default=None, compare=False)
     """The size of the leader's log."""
+    messages: int | None = field(default=None, compare=False)
+    """The number of records, without transaction markers and aborted records."""
+    is_estimate: bool = field(default=False, compare=False)
+    """Whether `messages` may be too high, as it is after a compaction or an erasure."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return dict_of(self, without=("last_stable", "adding", "removing", "throttle", "size_bytes"))
+        sizes = "size_bytes", "messages", "is_estimate"
+        return dict_of(self, without=("last_stable", "adding", "removing", "throttle", *sizes))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -961,12 +966,15 @@ def _topic_description(topic: TopicView, ends: Mapping[int, OffsetAnswer] | None
         min_insync=topic.min_insync,
         config=dict(topic.config),
         partitions=tuple(
-            _partition_description(partition, ends.get(partition.partition)) for partition in topic.partitions
+            _partition_description(each, ends.get(each.partition), has_gaps=topic.has_gaps)
+            for each in topic.partitions
         ),
     )
 
 
-def _partition_description(partition: PartitionView, ends: OffsetAnswer | None) -> PartitionDescription:
+def _partition_description(
+    partition: PartitionView, ends: OffsetAnswer | None, *, has_gaps: bool
+) -> PartitionDescription:
     return PartitionDescription(
         partition=partition.partition,
         leader=partition.leader,
@@ -982,6 +990,8 @@ def _partition_description(partition: PartitionView, ends: OffsetAnswer | None) 
         removing=partition.removing,
         throttle=partition.throttle,
         size_bytes=None if ends is None else ends.size_bytes,
+        messages=None if ends is None else ends.records,
+        is_estimate=ends is not None and (ends.is_estimate or has_gaps),
     )
 
 

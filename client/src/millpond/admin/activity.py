@@ -49,7 +49,7 @@ class TopicFigures:
     """The replication factor."""
     cleanup_policy: str
     messages: int
-    """The number of offsets from the log starts to the high watermarks."""
+    """The number of records, without transaction markers and aborted records."""
     size_bytes: int
     """The topic's size, counting one replica per partition."""
     records_in: float
@@ -72,6 +72,8 @@ class TopicFigures:
     """The number of rejected writes, by error code. A count resets after a minute without such a
     rejection.
     """
+    is_estimate: bool = False
+    """Whether `messages` may be too high, as it is after a compaction or an erasure."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,7 +109,7 @@ class QueueFigures:
     full: int
     """The number of partitions that deliver no new messages because 10,000 are already in flight."""
     reason: str
-    """The most frequent failure reason so far."""
+    """The most frequent failure reason so far. It also counts messages that were since retried or purged."""
     depth: int | None = None
     """The number of unsettled messages at which the queue rejects new ones. None means no limit."""
     processes: tuple[str, ...] = ()
@@ -160,6 +162,8 @@ class GroupFigures:
     """The age of the oldest record that the group has not committed."""
     complete: bool = True
     """False if the lag omits partitions whose leaders did not respond."""
+    is_estimate: bool = False
+    """Whether `lag_records` may include records that a compaction or an erasure has removed."""
 
     @property
     def is_behind(self) -> bool:
@@ -315,7 +319,7 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
         queue_figures = tuple(
             _queue_figures(each, of_queues[each.topic, each.group], now_ms) for each in listed
         )
-        group_figures = tuple(_group_figures(each, of_groups.get(each.group)) for each in consumers)
+        group_figures = tuple(_group_figures(each, of_groups.get(each.group), known) for each in consumers)
         return Figures(
             topics=tuple(
                 _topic_figures(known[name], owner_of(name, known), of_topics[name]) for name in names
@@ -473,6 +477,7 @@ def _topic_figures(topic: TopicView, owner: str, shares: Sequence[Any]) -> Topic
         replicas=topic.replicas,
         cleanup_policy=topic.config.get("cleanup_policy", "delete"),
         messages=sum(each.messages for each in shares),
+        is_estimate=topic.has_gaps or any(each.is_estimate for each in shares),
         size_bytes=sum(each.size_bytes for each in shares),
         records_in=round(sum(each.records_in for each in shares), 3),
         offline=len(topic.partitions) - len(led),
@@ -517,13 +522,15 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any], now_ms: int) -> Q
     )
 
 
-def _group_figures(group: GroupListing, measured: Any) -> GroupFigures:
+def _group_figures(group: GroupListing, measured: Any, known: Mapping[str, TopicView]) -> GroupFigures:
+    topics = () if measured is None else tuple(measured.topics)
     return GroupFigures(
         group=group.group,
         state=group.state,
         members=group.members,
         stuck=0 if measured is None else measured.stuck,
-        topics=() if measured is None else tuple(measured.topics),
+        topics=topics,
+        is_estimate=any(known[name].has_gaps for name in topics if name in known),
         lag_records=None if measured is None else measured.lag_records,
         lag_seconds=None if measured is None else measured.lag_ms / 1000,
         complete=measured is None or not measured.incomplete,

@@ -95,10 +95,12 @@ class GroupOffset:
     """The age of the first uncommitted record, by its timestamp, or 0 if there is none."""
     held_up: HeldUp | None = None
     """The open transaction that keeps the group from reading to the end, if any."""
+    is_estimate: bool = False
+    """Whether `lag_records` may include records that a compaction or an erasure has removed."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON. It has `held_up` only if there is one."""
-        return dict_of(self, without=("held_up",) if self.held_up is None else ())
+        """Return the object that the command line prints as JSON. The last two fields appear only if set."""
+        return dict_of(self, without=tuple(it for it in ("held_up", "is_estimate") if not getattr(self, it)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +115,12 @@ class GroupDescription(AsDict):
     members: tuple[GroupMember, ...]
     offsets: tuple[GroupOffset, ...]
     """The offset and lag in every partition of the topics that the group reads or has read."""
+    offline: tuple[TopicPartition, ...] = ()
+    """The partitions without a leader that `partial=True` has omitted from `offsets`."""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON. It has `offline` only if there are any."""
+        return dict_of(self, without=() if self.offline else ("offline",))
 
 
 class _Reset(NamedTuple):
@@ -145,11 +153,14 @@ class GroupAdmin:
             if each.kind == "consumers"
         ]
 
-    async def describe_group(self, group: str, *, timeout: Duration | None = None) -> GroupDescription:
+    async def describe_group(
+        self, group: str, *, partial: bool = False, timeout: Duration | None = None
+    ) -> GroupDescription:
         """Describe a consumer group's members, offsets and lag.
 
         Args:
             group: The name of the consumer group.
+            partial: Omit the offsets of partitions without a leader, instead of waiting for one.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
         Raises:
@@ -171,6 +182,7 @@ class GroupAdmin:
             for topic_id in read & topics.keys()
             for number in range(len(topics[topic_id].partitions))
         }
+        offline = {key for key in known.values() if partial and self._connection.view.leader(*key) is None}
         return GroupDescription(
             group=group,
             state=found.group.state,
@@ -188,10 +200,11 @@ class GroupAdmin:
                 for member in found.members
             ),
             offsets=await self._offsets_with_lag(
-                {key: topics[each[0]] for each, key in known.items()},
+                {key: topics[each[0]] for each, key in known.items() if key not in offline},
                 {key: committed.get(each) for each, key in known.items()},
                 deadline,
             ),
+            offline=tuple(sorted(offline)),
         )
 
     async def reset_offsets(
@@ -352,6 +365,7 @@ class GroupAdmin:
                 lag_records=end.waiting_records or 0,
                 lag_seconds=(end.waiting_ms or 0) / 1000,
                 held_up=held_up.get(key),
+                is_estimate=topics[key].has_gaps,
             )
             for key, end in sorted(ends.items())
         )

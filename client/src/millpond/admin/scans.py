@@ -19,8 +19,8 @@ from millpond._core.admin.found_records import with_epoch
 from millpond._core.admin.matching import has_field as has_field  # noqa: PLC0414 - its public place
 from millpond._core.admin.matching import has_text as has_text  # noqa: PLC0414 - its public place
 from millpond._core.admin.scans import Cursor as Cursor  # noqa: PLC0414 - its public place
+from millpond._core.admin.scans import Piece, Span, foreign_cursor, in_turn, merged, spans_of
 from millpond._core.admin.scans import Scan as Scan  # noqa: PLC0414 - its public place
-from millpond._core.admin.scans import Span, foreign_cursor, in_turn, merged, spans_of
 from millpond._core.admin.scans import cursor_of as cursor_of  # noqa: PLC0414 - its public place
 from millpond._core.backoff import Deadline
 from millpond._core.queue_topics import dead_letter, dead_letters_of, place_of
@@ -46,6 +46,8 @@ STEP_SECONDS: Final = 0.5
 """These three bound one step. The partitions share its messages and bytes, but each may yield at least one
 message.
 """
+REFILLS_MAX: Final = 4
+"""How many further reads of single partitions a step may add."""
 BUFFER_BYTES: Final = 1 << 20
 AT_ONCE: Final = 16
 """How many partitions are read at the same time."""
@@ -84,7 +86,7 @@ class ScanAdmin(QueueContents):
                 # The newest records did not fit, so try a shorter span.
                 count = max(1, min(count // 2, reached - first))
 
-        return merged(spans, await _of_each(spans, each, read), lambda record: record, backward=backward)
+        return await _step(spans, each, read, lambda record: record, backward=backward)
 
     async def scan_queue(
         self,
@@ -160,8 +162,7 @@ class ScanAdmin(QueueContents):
                 )
                 return await self._read_queue(reading, span, count, backward=backward)
 
-            pieces = await _of_each(spans, each, read)
-            return merged(spans, pieces, lambda message: message.record, backward=backward)
+            return await _step(spans, each, read, lambda message: message.record, backward=backward)
 
         return await in_turn(STATES if state is None else (state,), after, scan)
 
@@ -338,16 +339,21 @@ def _narrowed(
     return {key: (start, end) for key, (start, end) in spans.items() if start < end}
 
 
-async def _of_each(
-    spans: Mapping[TopicPartition, Span], each: int, read: Callable[[TopicPartition, Span, int], Awaitable[T]]
-) -> list[T]:
-    """Read a piece of each partition, some at a time."""
+async def _step(
+    spans: Mapping[TopicPartition, Span],
+    each: int,
+    read: Callable[[TopicPartition, Span, int], Awaitable[Piece[T]]],
+    record_of: Callable[[T], Stored],
+    *,
+    backward: bool,
+) -> Scan[T]:
+    """Read a piece of each partition, some at a time, and merge them."""
     if each < 1:
         raise InvalidConfig(key="each", reason=f"must be at least 1, not {each}")
     count = min(each, max(1, STEP_MESSAGES // max(1, len(spans))))
     turns = asyncio.Semaphore(AT_ONCE)
 
-    async def read_in_turn(key: TopicPartition) -> T:
+    async def read_in_turn(key: TopicPartition) -> Piece[T]:
         async with turns:
             return await read(key, spans[key], count)
 
@@ -356,4 +362,14 @@ async def _of_each(
             reads = [group.create_task(read_in_turn(key)) for key in spans]
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None
-    return [task.result() for task in reads]
+    pieces = {key: task.result() for key, task in zip(spans, reads, strict=True)}
+    wanted = sum(len(items) for items, _ in pieces.values()) // 2
+    step, key = merged(spans, pieces, record_of, backward=backward)
+    # What the step leaves out is read again. So if one busy partition cuts it short, read more of that one.
+    for _ in range(REFILLS_MAX):
+        if key is None or len(step.items) >= wanted or len(items := pieces[key][0]) >= each:
+            break
+        more, left = await read(key, pieces[key][1], min(each - len(items), wanted))
+        pieces[key] = more + items if backward else items + more, left
+        step, key = merged(spans, pieces, record_of, backward=backward)
+    return step

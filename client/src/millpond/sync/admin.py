@@ -647,6 +647,7 @@ class Admin:
 
     Args:
         group: The name of the consumer group.
+        partial: Omit the offsets of partitions without a leader, instead of waiting for one.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
     Raises:

@@ -63,7 +63,7 @@ class AttemptSlice(_message.Message):
     def __init__(self, number: _Optional[int] = ..., done: _Optional[int] = ..., failed: _Optional[int] = ...) -> None: ...
 
 class TopicFigures(_message.Message):
-    __slots__ = ("topic", "messages", "size_bytes", "records_in", "scheduled", "set_aside", "late_ms", "refused")
+    __slots__ = ("topic", "messages", "size_bytes", "records_in", "scheduled", "set_aside", "late_ms", "refused", "is_estimate")
     class RefusedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -79,6 +79,7 @@ class TopicFigures(_message.Message):
     SET_ASIDE_FIELD_NUMBER: _ClassVar[int]
     LATE_MS_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    IS_ESTIMATE_FIELD_NUMBER: _ClassVar[int]
     topic: str
     messages: int
     size_bytes: int
@@ -87,7 +88,8 @@ class TopicFigures(_message.Message):
     set_aside: int
     late_ms: int
     refused: _containers.ScalarMap[str, int]
-    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    is_estimate: bool
+    def __init__(self, topic: _Optional[str] = ..., messages: _Optional[int] = ..., size_bytes: _Optional[int] = ..., records_in: _Optional[float] = ..., scheduled: _Optional[int] = ..., set_aside: _Optional[int] = ..., late_ms: _Optional[int] = ..., refused: _Optional[_Mapping[str, int]] = ..., is_estimate: bool = ...) -> None: ...
 
 class QueueFigures(_message.Message):
     __slots__ = ("topic", "group", "ready", "leased", "waiting", "dead", "workers", "oldest_ms", "full", "reasons", "dead_max", "has_deleted_letters", "processes", "unjudged", "demand", "slices", "error", "blocked_keys")

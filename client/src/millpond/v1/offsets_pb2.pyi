@@ -48,7 +48,7 @@ class ListOffsetsResponse(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ..., broker_start: _Optional[int] = ...) -> None: ...
 
 class PartitionOffsets(_message.Message):
-    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes", "epochs", "diverged_at", "end_of_earlier")
+    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes", "epochs", "diverged_at", "end_of_earlier", "records", "is_estimate")
     class ReplicaEndsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -79,6 +79,8 @@ class PartitionOffsets(_message.Message):
     EPOCHS_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_AT_FIELD_NUMBER: _ClassVar[int]
     END_OF_EARLIER_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    IS_ESTIMATE_FIELD_NUMBER: _ClassVar[int]
     log_start: int
     high_watermark: int
     log_end: int
@@ -95,7 +97,9 @@ class PartitionOffsets(_message.Message):
     epochs: _containers.ScalarMap[int, int]
     diverged_at: int
     end_of_earlier: int
-    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ..., epochs: _Optional[_Mapping[int, int]] = ..., diverged_at: _Optional[int] = ..., end_of_earlier: _Optional[int] = ...) -> None: ...
+    records: int
+    is_estimate: bool
+    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ..., size_bytes: _Optional[int] = ..., epochs: _Optional[_Mapping[int, int]] = ..., diverged_at: _Optional[int] = ..., end_of_earlier: _Optional[int] = ..., records: _Optional[int] = ..., is_estimate: bool = ...) -> None: ...
 
 class WrittenTimes(_message.Message):
     __slots__ = ("received_ms", "appended_us", "acknowledged_us")

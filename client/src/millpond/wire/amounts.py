@@ -12,6 +12,13 @@ from millpond.wire.errors import InvalidConfig
 Units = Mapping[str, int]
 
 TIMES: Final[Units] = {"w": 604_800_000, "d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+_TIME_NAMES: Final = {
+    "day": 86_400_000,
+    "hour": 3_600_000,
+    "minute": 60_000,
+    "second": 1000,
+    "millisecond": 1,
+}
 _LARGE_SIZES: Final = {"TiB": 1 << 40, "TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6}
 SIZES: Final[Units] = {**_LARGE_SIZES, "KiB": 1 << 10, "kB": 1000, "KB": 1000, "B": 1}
 _NUMBER: Final = r"(?:[0-9][0-9_]{0,25}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})(?:e[+-]?[0-9]{1,2})?"
@@ -50,9 +57,35 @@ def units_of_setting(key: str) -> Units | None:
 
 def without_unit(key: str, text: str) -> str:
     """Return a topic's setting as it is stored, which is a plain number for a duration or a size."""
-    if not ((units := units_of_setting(key)) and text[-1:].isalpha()):
-        return text
+    units = units_of_setting(key)
+    return _whole_setting(key, text, units) if units and text[-1:].isalpha() else text
+
+
+def _whole_setting(key: str, text: str, units: Units) -> str:
     try:
         return str(whole_in(text, units))
     except ValueError as error:
         raise InvalidConfig(key=key, reason=str(error)) from None
+
+
+def typed_setting(key: str, text: str) -> str:
+    """Like `without_unit`, for a form, where the unit of a bare duration would be a guess."""
+    if (units := units_of_setting(key)) is None or text == "-1":
+        return text
+    if units is TIMES and text != "0" and re.fullmatch(_NUMBER, text):
+        raise InvalidConfig(key=key, reason=f"add a unit, such as {text}d for days or {text}h for hours")
+    return _whole_setting(key, text, units)
+
+
+def setting_in_words(key: str, stored: str) -> str:
+    """Return a stored setting without rounding, such as `1 day 12 hours` or `1,000 bytes`."""
+    if (units := units_of_setting(key)) is None:
+        return stored
+    left, words = int(stored), list[str]()
+    if left < 0:
+        return "no limit"
+    for name, length in (_TIME_NAMES if units is TIMES else {"byte": 1}).items():
+        count, left = divmod(left, length)
+        if count or (length == 1 and not words):
+            words.append(f"{count:,} {name}{'' if count == 1 else 's'}")
+    return " ".join(words)

@@ -126,3 +126,9 @@ def _notes_of(lineage: Lineage, config: Mapping[str, str]) -> dict[str, str]:
             pieces = (text[at : at + NOTE_LENGTH_MAX] for at in range(0, len(text), NOTE_LENGTH_MAX))
             return {f"{ORIGIN_NOTE}{number}": piece for number, piece in enumerate(pieces)}
     return {}
+
+
+def is_managed_setting(key: str) -> bool:
+    """Whether brokers, their tools or the Kafka gateway set this setting of topics."""
+    is_state = key in ("has_grown", "restoring", EARLIER_NOTE)
+    return is_state or key.startswith(("note.kafka.", ORIGIN_NOTE))

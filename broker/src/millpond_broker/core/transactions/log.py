@@ -189,6 +189,11 @@ class LogTransactions:
         """Count the offsets in this range that readers see, or will see if their transactions commit."""
         return max(0, end - start - self.count_hidden(start, end))
 
+    def is_count_exact(self, start: int) -> bool:
+        """Whether `count_records` from this offset on misses no marker that was thinned out."""
+        first = bisect_left(self._markers, start)
+        return first in (0, len(self._markers)) or self._counts[first] == self._counts[first - 1] + 1
+
     def count_held(self, high_watermark: int) -> int:
         """Count the records that read-committed consumers cannot read yet only because an earlier transaction
         is open.

@@ -10,8 +10,8 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from millpond import TopicPartition
-from millpond.admin import Admin
 from millpond.admin.scans import Cursor, Scan, cursor_of, has_field, has_text
+from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.gateways import TopicView, find_topic, topic_mark_of, view_of, with_priorities
 from millpond_gateway.http.gateway import Gateway
@@ -50,6 +50,7 @@ class Browse(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     limit: Rows = 50
     after: Annotated[str | None, msgspec.Meta(description="The `next` or `tail` of an answer.")] = None
     wait: Wait = 0
+    partial: Annotated[bool, msgspec.Meta(description="Skip partitions without a leader.")] = False
 
 
 class Browsed(msgspec.Struct, kw_only=True):
@@ -60,6 +61,7 @@ class Browsed(msgspec.Struct, kw_only=True):
     total: int
     tail: Annotated[str, msgspec.Meta(description="As `after`, this asks for what is written later.")]
     next: Next = None
+    complete: Annotated[bool, msgspec.Meta(description="False if `partial` has skipped a partition.")] = True
 
 
 class _Place(NamedTuple):
@@ -115,26 +117,48 @@ def _count(spans: dict[int, tuple[int, int]]) -> int:
     return sum(max(0, end - start) for start, end in spans.values())
 
 
-async def _offsets(admin: Admin, call: HttpCall, at: int | Literal["beginning", "end"]) -> dict[int, int]:
-    partitions = None if call.query.partition is None else [call.query.partition]
-    found = await admin.list_offsets(call.path.topic, at=at, partitions=partitions)
-    return {stream_number(call.path.topic, key): offset for key, offset in found.items()}
+def _offline(client: Client, call: HttpCall) -> set[TopicPartition]:
+    """Return the partitions that the request skips."""
+    topics = view_of(client).topics
+    return {
+        TopicPartition(name, each.partition)
+        for name in with_priorities(call.path.topic, topics)
+        if call.query.partial and call.query.partition is None and name in topics
+        for each in topics[name].partitions
+        if each.leader is None
+    }
 
 
-async def _first_place(admin: Admin, call: HttpCall) -> _Place:
+async def _offsets(client: Client, call: HttpCall, at: int | Literal["beginning", "end"]) -> dict[int, int]:
+    asked = {call.path.topic: None if call.query.partition is None else [call.query.partition]}
+    if offline := _offline(client, call):
+        topics = view_of(client).topics
+        asked = {
+            name: [it.partition for it in topics[name].partitions if (name, it.partition) not in offline]
+            for name in with_priorities(call.path.topic, topics)
+        }
+    return {
+        stream_number(call.path.topic, key): offset
+        for name, partitions in asked.items()
+        for key, offset in (await client.admin.list_offsets(name, at=at, partitions=partitions)).items()
+    }
+
+
+async def _first_place(client: Client, call: HttpCall) -> _Place:
     """Return the place at which a search without a cursor begins."""
     wanted: Browse = call.query
     given = [name for name in ("start", "timestamp", "offset") if getattr(wanted, name) is not None]
     if len(given) > 1:
         raise InvalidRequest(reason=f"parameters {given[0]!r} and {given[1]!r} exclude each other")
-    ends = await _offsets(admin, call, "end")
+    ends = await _offsets(client, call, "end")
     if wanted.start == "end":
         return _Place(ends)
     time = milliseconds_of(wanted.timestamp, "timestamp")
-    starts = await _offsets(admin, call, "beginning" if time is None else time)
+    starts = await _offsets(client, call, "beginning" if time is None else time)
     spans = {
         number: (max(starts[number], wanted.offset or 0), end)
         for number, end in ends.items()
+        if number in starts
         if wanted.offset is None or number < PRIORITY_STEP  # an offset means nothing in another priority
     }
     return _Place(ends, spans, wanted.start == "newest" or not given, _count(spans))
@@ -144,10 +168,10 @@ async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int])
     """Return the place that covers what was written after the offsets `before`. If nothing was, wait for up
     to the request's `wait`.
     """
-    admin = await gateway.admin()
+    client = await gateway.cluster.client()
     loop = asyncio.get_running_loop()
     until = loop.time() + call.query.wait
-    while (ends := await _offsets(admin, call, "end")) == before and loop.time() < until:
+    while (ends := before | await _offsets(client, call, "end")) == before and loop.time() < until:
         if gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
             break
         await asyncio.sleep(POLL_SECONDS)
@@ -184,14 +208,14 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
     values. JSON with over 1,000,000 keys and values matches no `field`, but `text` finds it.
     """
     wanted: Browse = call.query
-    admin = await gateway.admin()
+    client = await gateway.cluster.client()
     converter = await gateway.converter()
     topic = call.path.topic
 
     async def scan(cursor: Cursor | None, each: int) -> Scan[AnyRecord]:
         if cursor is None:
             return Scan([], lambda _: None)
-        return await admin.scan_records(cursor, backward=place.is_backward, each=each)
+        return await client.admin.scan_records(cursor, backward=place.is_backward, each=each)
 
     async def rows_of(records: list[AnyRecord]) -> Iterator[Message | None]:
         decoded = await converter.to_json([record.value for record in records])
@@ -202,18 +226,21 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
         )
 
     with gateway.readers.count_reader():
-        view = await find_topic(await gateway.cluster.client(), topic)
-        place = await _first_place(admin, call) if wanted.after is None else _decode_place(wanted.after, view)
+        view = await find_topic(client, topic)
+        place = (
+            await _first_place(client, call) if wanted.after is None else _decode_place(wanted.after, view)
+        )
         if is_live := place.left is None:
             place = await _later_place(gateway, call, place.ends)
-        names = with_priorities(topic, view_of(await gateway.cluster.client()).topics)
+        names = with_priorities(topic, view_of(client).topics)
         by_step = {stream_number(topic, TopicPartition(name, 0)) // PRIORITY_STEP: name for name in names}
         spans = {
             TopicPartition(name, number % PRIORITY_STEP): span
             for number, span in (place.left or {}).items()
             if (name := by_step.get(number // PRIORITY_STEP)) is not None
         }
-        walk = Walk(scan, cursor_of(spans))
+        offline = _offline(client, call)
+        walk = Walk(scan, cursor_of({key: span for key, span in spans.items() if key not in offline}))
         messages = await walk.page(wanted.limit, rows_of)
     unread = walk.cursor.spans if walk.cursor is not None and walk.cursor.spans else {}
     left = {
@@ -229,6 +256,7 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
         total=place.total,
         tail=_encode_place(_Place(tail), view),
         next=_encode_place(place._replace(left=left), view) if left else None,
+        complete=not offline,
     )
 
 

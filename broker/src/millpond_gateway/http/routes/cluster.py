@@ -206,7 +206,7 @@ async def list_partitions(gateway: Gateway, call: HttpCall) -> PartitionStates:
     logs = {key: log for key, log in responses.items() if isinstance(log, OffsetAnswer)}
     return PartitionStates(
         current=is_current,
-        brokers={key: it.state for key, it in view.brokers.items()},
+        brokers={key: it.state for key, it in sorted(view.brokers.items())},
         partitions=[_partition_state(it, logs.get(TopicPartition(topic.name, it.partition))) for it in page],
         total=total,
         next=after,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from datetime import datetime
+from functools import partial
 from typing import Annotated, Any, Literal
 from urllib.parse import quote
 
 import msgspec
 
 from millpond.errors import InvalidRequest
+from millpond.gateways import count_from
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.members import SILENCE_SECONDS, Member, done_token_of, report_skipped
 from millpond_gateway.http.operations import (
@@ -107,7 +109,7 @@ class Reset(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 class OffsetChange(msgspec.Struct, kw_only=True):
     """How a partition's offset moves. `before` is null if the group has committed nothing there. The lags are
-    the offsets up to the end of the log.
+    the records up to the end of the log.
     """
 
     topic: str
@@ -138,6 +140,12 @@ class Groups(msgspec.Struct, kw_only=True):
 
     groups: list[Group]
     next: Next = None
+
+
+class Describe(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """With `partial`, partitions without a leader are listed in `offline`, instead of causing an error."""
+
+    partial: bool = False
 
 
 class OfMember(msgspec.Struct, kw_only=True):
@@ -208,7 +216,8 @@ async def list_groups(gateway: Gateway, call: HttpCall) -> Groups:
 
 async def describe_group(gateway: Gateway, call: HttpCall) -> dict[str, Any]:
     """Describe a group: its members, and how far it is in each partition."""
-    return (await (await gateway.cluster.client()).admin.describe_group(call.path.group)).as_dict()
+    admin = await gateway.admin()
+    return (await admin.describe_group(call.path.group, partial=call.query.partial)).as_dict()
 
 
 async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
@@ -220,25 +229,28 @@ async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     to: int | datetime | Literal["beginning", "end"] | None = wanted.to if given else "beginning"
     if wanted.timestamp is not None:
         to = datetime_of(wanted.timestamp, "timestamp")
-    admin = await gateway.admin()
+    client = await gateway.cluster.client()
     group = call.path.group
     topic = wanted.topic
-    # Everything is read before the reset, so that a request that has changed offsets cannot fail later.
-    starts = await admin.list_offsets(topic)
-    ends = await admin.list_offsets(topic, at="end")
-    described = await admin.describe_group(group)
-    before = {(each.topic, each.partition): each.committed for each in described.offsets}
-    found = await admin.reset_offsets(
-        group, topic, to=to, shift=wanted.shift, partitions=wanted.partitions, dry_run=wanted.dry_run
+    reset = partial(
+        client.admin.reset_offsets, group, topic, to=to, shift=wanted.shift, partitions=wanted.partitions
     )
+    # Everything is read before the reset, so that a request that has changed offsets cannot fail later.
+    found = await reset(dry_run=True)
+    described = await client.admin.describe_group(group, partial=True)
+    before = {(each.topic, each.partition): each.committed for each in described.offsets}
+    lags_before = await count_from(client, {key: before.get(key) or 0 for key in found})
+    lags_after = await count_from(client, found)
+    if not wanted.dry_run:
+        found = await reset()
     changes = [
         OffsetChange(
             topic=key.topic,
             partition=key.partition,
             before=before.get(key),
             after=offset,
-            lag_before=max(0, ends.get(key, 0) - max(starts.get(key, 0), before.get(key) or 0)),
-            lag_after=max(0, ends.get(key, 0) - offset),
+            lag_before=lags_before.get(key, 0),
+            lag_after=lags_after.get(key, 0),
         )
         for key, offset in found.items()
     ]
@@ -276,7 +288,9 @@ OPERATIONS = (
     ),
     Operation(method="DELETE", path=_MEMBER, run=leave, status=204, path_types=OfMember),
     Operation(method="GET", path="/v1/groups", run=list_groups, query=Page, answer=Groups),
-    Operation(method="GET", path="/v1/groups/{group}", run=describe_group, answer=dict[str, Any]),
+    Operation(
+        method="GET", path="/v1/groups/{group}", run=describe_group, query=Describe, answer=dict[str, Any]
+    ),
     Operation(
         method="POST", path="/v1/groups/{group}/offsets", run=reset_offsets, body=Reset, answer=Offsets
     ),

@@ -17,6 +17,7 @@ from millpond_gateway.http.attention import (
     rank_of,
 )
 from millpond_gateway.http.bound_queues import bound_queue_depths
+from millpond_gateway.http.causes import add_causes
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, TopicName
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
@@ -100,6 +101,7 @@ async def attention(gateway: Gateway, call: HttpCall) -> Findings:
     found = [*findings(status, figures), *map(finding_of_refused, refused)]
     found += findings_of_bound_queues(await bound_queue_depths(client, figures), figures)
     found += findings_of_devices(await recent_rejections(client))
+    await add_causes(admin, found)
     if call.query.fold and not call.query.search:
         found = folded(found, figures)
     items, after, total = listing_of(found, call.query, rank_of, Rank)

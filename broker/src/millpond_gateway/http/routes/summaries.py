@@ -144,7 +144,7 @@ def _with_priorities(topic: TopicFigures, by_name: dict[str, TopicFigures]) -> T
     found = (by_name.get(companion(topic.name, priority)) for priority in PRIORITIES)
     parts = [it for it in found if it is not None and it.owner == topic.name]
     totals: dict[str, Any] = {name: sum(getattr(it, name) for it in parts) for name in _SUMMED}
-    return replace(topic, **totals)
+    return replace(topic, **totals, is_estimate=any(it.is_estimate for it in parts))
 
 
 async def summarize_topics(gateway: Gateway, call: HttpCall) -> TopicSummaries:

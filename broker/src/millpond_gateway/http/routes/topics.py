@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from millpond.admin import ClusterStatus, Erasure, TopicDescription, TopicSetting
+from millpond.admin import ClusterStatus, Erasure, TopicDescription
 from millpond.errors import InvalidRequest, Unauthenticated
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import HttpCall, Operation, Partition, Seconds, TopicName
@@ -54,12 +54,6 @@ class Topics(msgspec.Struct, kw_only=True):
 
     topics: list[TopicDescription]
     next: Next = None
-
-
-class TopicSettings(msgspec.Struct, kw_only=True):
-    """The keys of a topic's `config`."""
-
-    settings: list[TopicSetting]
 
 
 class Ready(msgspec.Struct, kw_only=True):
@@ -124,11 +118,6 @@ async def erase_keys(gateway: Gateway, call: HttpCall) -> Erasure:
     return await admin.erase(call.path.topic, keys=keys, dry_run=wanted.dry_run, timeout=wanted.timeout)
 
 
-async def topic_settings(gateway: Gateway, _call: HttpCall) -> TopicSettings:
-    """Describe the settings that topics can have, with their defaults."""
-    return TopicSettings(settings=await (await gateway.admin()).topic_settings())
-
-
 async def cluster(gateway: Gateway, _call: HttpCall) -> ClusterStatus:
     """Describe the brokers and what is wrong with them, and all topics."""
     return await (await gateway.cluster.client()).admin.status()
@@ -154,7 +143,6 @@ OPERATIONS = (
     Operation(
         method="POST", path="/v1/topics/{topic}/erase", run=erase_keys, body=ErasedKeys, answer=Erasure
     ),
-    Operation(method="GET", path="/v1/topic-settings", run=topic_settings, answer=TopicSettings),
     Operation(method="GET", path="/v1/cluster", run=cluster, answer=ClusterStatus),
     Operation(method="GET", path="/readyz", run=ready, answer=Ready),
 )

@@ -95,7 +95,7 @@ async def _describe_group(call: KafkaCall, name: str) -> Any:
         )
     try:
         client = await call.caller.cluster.client()
-        ours = await client.admin.describe_group(name, timeout=ASK_SECONDS)
+        ours = await client.admin.describe_group(name, partial=True, timeout=ASK_SECONDS)
     except UnknownGroup:
         code = ErrorCode.group_id_not_found if call.version >= 6 else NONE
         return _group_description(call, name, DEAD, code=code)

@@ -78,29 +78,43 @@ def foreign_cursor() -> InvalidConfig:
     return InvalidConfig(key="after", reason="is not a cursor of this scan")
 
 
+Piece = tuple[list[T], Span]
+"""The items that were read of a partition, sorted by offset, and the span that is left."""
+
+
 def merged(
     before: Mapping[TopicPartition, Span],
-    pieces: Sequence[tuple[list[T], Span]],
+    pieces: Mapping[TopicPartition, Piece[T]],
     record_of: Callable[[T], Record[Any, Any]],
     *,
     backward: bool,
-) -> Scan[T]:
-    """Merge by time what was read of each partition, into one step.
+) -> tuple[Scan[T], TopicPartition | None]:
+    """Merge by time what was read of each partition. `before` has each partition's span before the read.
 
-    `before` has each partition's span before the read. `pieces` has, in the same order, the items that were
-    read, sorted by offset, and the span that is left.
+    The step ends where a partition with offsets left runs out of items, since its next one may come before
+    all the others. So the order does not depend on the size of the steps. That partition is returned too.
     """
-    runs = (piece[::-1] if backward else piece for piece, _ in pieces)
+    left = {key: span for key, (_, span) in pieces.items()}
+    unmerged = {key: len(pieces[key][0]) for key, (start, end) in left.items() if start < end}
+    exhausted = next((key for key, count in unmerged.items() if not count), None)
+    runs = (piece[::-1] if backward else piece for piece, _ in pieces.values())
     items = list(heapq.merge(*runs, key=lambda item: record_of(item).timestamp, reverse=backward))
+    keys = [TopicPartition(record.topic, record.partition) for record in map(record_of, items)]
+    certain = 0
+    while exhausted is None and certain < len(items):
+        if (key := keys[certain]) in unmerged:
+            unmerged[key] -= 1
+            exhausted = None if unmerged[key] else key
+        certain += 1
 
     def rest(taken: int) -> Cursor | None:
-        left = {key: span for key, (_, span) in zip(before, pieces, strict=True)}
-        for record in map(record_of, reversed(items[taken:])):
-            start, end = before[key := TopicPartition(record.topic, record.partition)]
-            left[key] = (start, record.offset + 1) if backward else (record.offset, end)
-        return cursor_of(left)
+        spans = left.copy()
+        for at in reversed(range(taken, len(items))):
+            (start, end), offset = before[keys[at]], record_of(items[at]).offset
+            spans[keys[at]] = (start, offset + 1) if backward else (offset, end)
+        return cursor_of(spans)
 
-    return Scan(items, rest)
+    return Scan(items[:certain], rest), exhausted
 
 
 async def in_turn(

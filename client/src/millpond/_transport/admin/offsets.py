@@ -104,6 +104,10 @@ class OffsetAnswer(NamedTuple):
     """A random number that is new at each start of the leader."""
     end_of_earlier: int | None = None
     """No record from this offset on is `earlier_than` the question's time. None if it has no such time."""
+    records: int | None = None
+    """The number of records in the log, including removed ones between them. None without `with_size`."""
+    is_estimate: bool = False
+    """Whether `records` may include transaction markers."""
 
     def epoch_for(self, offset: int) -> int | None:
         """Return the leader epoch to store beside an offset (rule 3), or None if the offset is not committed.
@@ -249,6 +253,8 @@ async def _ask_leader(
                 told.diverged_at if told.HasField("diverged_at") else None,
                 response.broker_start,
                 told.end_of_earlier if told.HasField("end_of_earlier") else None,
+                told.records if told.HasField("records") else None,
+                told.is_estimate,
             )
     return answers, failed
 

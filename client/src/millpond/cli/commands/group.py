@@ -85,7 +85,7 @@ def describe(common: CommonOptions, group: str) -> None:
     """
 
     async def work(client: Client) -> tuple[GroupDescription, list[str]]:
-        found = await client.admin.describe_group(group)
+        found = await client.admin.describe_group(group, partial=not common.as_objects)
         if not found.members and not found.offsets:
             with suppress(MillpondError):  # the queues are only a hint
                 return found, [it.topic for it in await client.admin.list_queues() if it.group == group]
@@ -111,6 +111,8 @@ def describe(common: CommonOptions, group: str) -> None:
         lag = each.lag_records, each.lag_seconds
         rows.append((each.topic, each.partition, each.committed, each.log_end, *lag, who))
     print_table("TOPIC PARTITION COMMITTED LOG-END LAG LAG-SECONDS MEMBER".split(), rows)
+    for key in found.offline:
+        print(f"{key.topic}-{key.partition} has no leader, so its lag is unknown")
     for each in found.offsets:
         if each.held_up is not None:
             print(f"{each.topic}-{each.partition} is held up {_describe_blocking_transaction(each.held_up)}")

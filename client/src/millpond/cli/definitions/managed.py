@@ -10,18 +10,11 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from millpond.tasks.backends.names import app_in, app_of_queue
-from millpond.wire.origins import EARLIER_NOTE, ORIGIN_NOTE
 from millpond.wire.replies import is_built_in
 from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
 
 _OF_CELERY: Final = re.compile(r"(.+?)\.(queue-.*|exchange-.*|bindings|results)")
-
-
-def is_managed_setting(key: str) -> bool:
-    """Whether brokers, their tools or the Kafka gateway set this setting of topics."""
-    is_state = key in ("has_grown", "restoring", EARLIER_NOTE)
-    return is_state or key.startswith(("note.kafka.", ORIGIN_NOTE))
 
 
 def within_tenant(name: str) -> str:

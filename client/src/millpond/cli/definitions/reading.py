@@ -16,9 +16,9 @@ import yaml
 from millpond._core.admin.queue_settings import QUEUE_SETTINGS
 from millpond._transport.admin.rights import rule_of
 from millpond.cli.definitions import units
-from millpond.cli.definitions.managed import is_managed_setting
 from millpond.cli.definitions.nodes import Mistake, Place, Unreadable, Value, Walker, document_of
 from millpond.wire.names import check_group_name, check_topic_name
+from millpond.wire.origins import is_managed_setting
 from millpond_broker.core.access import changes
 from millpond_broker.core.access.credentials import IssuerSettings
 from millpond_broker.core.access.issuers import check_settings

@@ -10,12 +10,13 @@ from millpond._core.admin.queue_settings import QUEUE_SETTINGS
 from millpond._core.admin.scans import cursor_of
 from millpond._core.cluster_view import ClusterView
 from millpond._transport.backup.calls import Stored, read_metadata
-from millpond.cli.definitions.managed import Managers, is_managed_setting, within_tenant
+from millpond.cli.definitions.managed import Managers, within_tenant
 from millpond.cli.definitions.reading import ISSUER_DEFAULTS
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import UnsupportedFormat
 from millpond.wire.feature_levels import FEATURE_LEVEL
+from millpond.wire.origins import is_managed_setting
 from millpond_broker.core.access.changes import parse_rule
 from millpond_broker.core.access.credentials import Issuer, IssuerSettings, Token
 from millpond_broker.core.access.rules import Rights

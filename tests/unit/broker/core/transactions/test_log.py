@@ -50,6 +50,9 @@ def test_counts_of_very_many_markers_stay_right_for_those_who_are_near() -> None
     assert written.transactions.count_hidden(0, written.end) == 3 * log.MARKERS_MAX
     near = written.end - log.MARKERS_MAX // 4
     assert written.transactions.count_hidden(near, written.end) == log.MARKERS_MAX // 8
+    exact = [start for start in range(0, written.end, 2) if written.transactions.is_count_exact(start)]
+    assert {0, near} < set(exact)
+    assert all(written.transactions.count_records(at, written.end) == (written.end - at) // 2 for at in exact)
 
 
 def test_nothing_follows_the_marker_of_a_transaction() -> None:

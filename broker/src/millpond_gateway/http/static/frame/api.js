@@ -39,10 +39,19 @@ export function ask(path, options = {}) {
 
 export const isExactNumber = (value) => JSON.isRawJSON?.(value) ?? false;
 
-// Like JSON.parse, but a number that JavaScript would print differently keeps its digits.
-export const parseExactly = (text) =>
-  JSON.parse(text, (_, value, about) =>
-    typeof value === "number" && about && String(value) !== about.source ? JSON.rawJSON(about.source) : value);
+// JavaScript puts keys such as "2024" first. So they get a prefix while they are parsed, and a proxy keeps their order.
+const NUMERIC_KEYS = /([{,]\s*")((?:\\u0000)*\d+"\s*:)/g;
+const unprefixed = (key) => key.replace(/^\0(?=\0*\d+$)/, "");
+
+function revived(_, value, about) {
+  if (typeof value === "number" && about && String(value) !== about.source) return JSON.rawJSON(about.source);
+  if (value === null || typeof value !== "object" || !Object.keys(value).some((key) => key[0] === "\0")) return value;
+  const entries = Object.entries(value).map(([key, each]) => [unprefixed(key), each]);
+  return new Proxy(Object.fromEntries(entries), { ownKeys: () => [...new Set(entries.map(([key]) => key))] });
+}
+
+// Like JSON.parse, but keys keep their order, and a number that JavaScript would print differently keeps its digits.
+export const parseExactly = (text) => JSON.parse(text.replace(NUMERIC_KEYS, "$1\\u0000$2"), revived);
 
 // Views compute with the API's own numbers. Only those in users' data stay as they were written.
 function withPlainNumbers(node) {

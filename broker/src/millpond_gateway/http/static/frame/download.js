@@ -9,20 +9,16 @@ const ROWS_MAX = 10_000; // the file is put together in the browser's memory
 const CHARACTERS_MAX = 100_000_000;
 const STEP_ROWS = 1000;
 
-// A spreadsheet runs what begins like a formula, also after a separator of another locale, and rewrites what
-// looks like a number, an amount, a time or a truth value, such as 007 or Jan 5. An apostrophe keeps both as text.
-const FORMULA = /(^|[;\t\r\n])(?=[\s"]{0,100}[=+\-@＝＋－＠])/g;
-const WORDS = /\b(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*|(?<=\d)\s*([etz]|[ap]m)(?![a-z])/gi;
-const NUMBER = /^(?=\D*\d)[\d\s.,:/%()\p{Sc}+-]+$|^\s*(true|false)\s*$/iu;
-const isRewritten = (text) => NUMBER.test(text.replace(WORDS, ""));
+// A spreadsheet runs a cell that begins like a formula. An apostrophe keeps it as text.
+const FORMULA = /^(?![+-][\d.]+(e[+-]?\d+)?$)\s*[=+\-@＝＋－＠]/i;
 
 // `value` is users' data, unless it is a Date or a number of our own.
 function cellOf(value, isNumber) {
   if (value === null || value === undefined) return "";
   if (value instanceof Date) return value.toJSON() ?? "";
   if (isNumber) return String(value);
-  const text = textOf(value).replace(FORMULA, "$1'");
-  return `"${isRewritten(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
+  const text = textOf(value);
+  return `"${FORMULA.test(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
 }
 
 // Without the byte order mark, Excel does not read UTF-8.
@@ -37,16 +33,17 @@ const FORMATS = {
 
 async function collect({ path, query, items, fields }, format, signal, progress) {
   const lines = [];
-  let characters = 0;
+  let [characters, complete] = [0, true];
   for await (const step of steps("GET", path, { query: { ...query, limit: STEP_ROWS }, signal })) {
     for (const row of step[items]) {
-      if (lines.length === ROWS_MAX || characters > CHARACTERS_MAX) return { lines, isWhole: false };
+      if (lines.length === ROWS_MAX || characters > CHARACTERS_MAX) return { lines, flaw: `Only the first ${plural(lines.length, "row")} were downloaded. Narrow the search.` };
       lines.push(format.line(row, fields));
       characters += lines.at(-1).length;
     }
     progress(lines.length);
+    complete &&= step.complete !== false;
   }
-  return { lines, isWhole: true };
+  return { lines, flaw: !complete && `Only ${plural(lines.length, "row")} were downloaded, because a partition is offline.` };
 }
 
 function save(name, parts) {
@@ -64,10 +61,9 @@ export function Download(search) {
     const { signal } = (running.current = new AbortController());
     setFound(0);
     try {
-      const { lines, isWhole } = await collect(search, format, signal, setFound);
+      const { lines, flaw } = await collect(search, format, signal, setFound);
       save(`${search.file}.${extension}`, [format.head(search.fields), ...lines]);
-      const rows = plural(lines.length, "row");
-      toast(isWhole ? `Downloaded ${rows}.` : `Only the first ${rows} were downloaded. Narrow the search.`, isWhole ? undefined : "bad");
+      toast(flaw || `Downloaded ${plural(lines.length, "row")}.`, flaw ? "bad" : undefined);
     } catch (error) {
       if (!signal.aborted) toast(`Download failed: ${error.message}`, "bad");
     }

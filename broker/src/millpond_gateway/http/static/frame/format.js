@@ -15,6 +15,9 @@ export function atLeast({ complete = true }, number, format = count) {
   return number ? `${format(number)}+` : "unknown";
 }
 
+// A count of messages, which may include some that compaction or an erasure has removed.
+export const about = (row, number) => `${row.is_estimate && number ? "≈" : ""}${atLeast(row, number)}`;
+
 // Tenths below ten. Sentences from the gateway stand beside these times, so its `duration_in_words` rounds alike.
 const rounded = (number) => (Math.abs(number) < 10 ? Math.round(10 * number) / 10 : Math.round(number));
 

@@ -23,6 +23,16 @@ function branchIn(text) {
   }
 }
 
+// JSON as `Preview` and `Value` take it. As text, "7" differs from 7, null from no value, and {"base64": …} from bytes.
+export const asJson = (value) => (isBranch(value) && !isBinary(value) ? value : JSON.stringify(value));
+
+// The value of a message from the gateway. Null is a tombstone.
+export function valueOf({ value, decoded, headers, is_json: isJson = true }) {
+  if (decoded !== undefined) return asJson(decoded);
+  const type = (Array.isArray(headers) ? Object.fromEntries(headers) : headers)["content-type"];
+  return isJson && type === "application/json" ? asJson(value) : value;
+}
+
 // A value on one line. JSON that is stored as text gets its letters back, such as ü for \u00fc, and is otherwise unchanged.
 export function textOf(value) {
   if (typeof value !== "string") return JSON.stringify(value);

@@ -1,6 +1,6 @@
 // One consumer group: its lag in each partition, and its members.
 import {
-  Action, api, Badge, count, duration, go, href, html, List, Loaded, Notice, Page, plural, Stats, Tabs, url, useData, useRights, useTab,
+  about, Action, api, Badge, count, duration, go, href, html, List, Loaded, Notice, Page, plural, Stats, Tabs, url, useData, useRights, useTab,
 } from "../frame/index.js";
 import { History } from "./history.js";
 import { Reset } from "./reset.js";
@@ -21,7 +21,7 @@ function Partitions({ found }) {
     { label: "Member", cell: (row) => html`<span class="short">${row.member ? row.member.client_id || row.member.id : "–"}</span> ${stuck(row.member)}` },
     { ...numeric("Committed", "committed"), cell: (row) => (row.committed === null ? "–" : html`<a href=${next(row)}>${count(row.committed)}</a>`) },
     numeric("End", "log_end"),
-    numeric("Lag in records", "lag_records"),
+    { ...numeric("Lag in records", "lag_records"), cell: (row) => about(row, row.lag_records) },
     numeric("Lag in time", "lag_seconds", (seconds) => duration(seconds || null)),
   ];
   return html`<${List} name="partitions" rows=${rows} columns=${columns} rowKey=${nameOf}
@@ -63,17 +63,19 @@ function Actions({ found }) {
 
 function Details({ found }) {
   const tab = useTab("partitions");
-  const { offsets, members } = found;
+  const { offsets, members, offline = [] } = found;
+  const certainty = { complete: offline.length === 0, is_estimate: offsets.some((each) => each.is_estimate) };
   const held = offsets.find((each) => each.held_up);
   return html`
     ${members.some((member) => member.stuck) && html`<${Notice} tone="bad">A member has not committed for a minute, and its lag is growing.<//>`}
+    ${offline.length > 0 && html`<${Notice} tone="bad">The lag is unknown in ${plural(offline.length, "offline partition")}, such as ${nameOf(offline[0])}.<//>`}
     ${held && html`<${Notice} tone="warn">
       The open transaction ${held.held_up.transactional_id} is blocking the group from reading ${nameOf(held)} beyond offset ${count(held.held_up.offset)}.
     <//>`}
     <${Stats} items=${[
-      { label: "Lag in records", value: count(lagOf(offsets)), note: "not yet committed" },
+      { label: "Lag in records", value: about(certainty, lagOf(offsets)), note: "not yet committed" },
       { label: "Lag in time", value: duration(offsets.reduce((most, each) => Math.max(most, each.lag_seconds ?? 0), 0) || null), note: "oldest record's age" },
-      { label: "Members", value: count(members.length), note: `for ${plural(offsets.length, "partition")}` },
+      { label: "Members", value: count(members.length), note: `for ${plural(offsets.length + offline.length, "partition")}` },
     ]} />
     <${History} group=${found.group} charts=${["lag"]} />
     <${Tabs} tabs=${[["partitions", "Partitions", offsets.length], ["members", "Members", members.length]]} />
@@ -81,7 +83,7 @@ function Details({ found }) {
 }
 
 export function Group({ group }) {
-  const result = useData(url`/v1/groups/${group}`);
+  const result = useData(url`/v1/groups/${group}`, { partial: true });
   const found = result.data;
   return html`<${Page} title=${group} trail=${[["Groups", href(["groups"])]]}
     badges=${found && html`<${State} state=${found.state} />`} actions=${found && html`<${Actions} found=${found} />`}>

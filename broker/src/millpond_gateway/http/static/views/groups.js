@@ -1,8 +1,8 @@
 // All consumer groups, with their lag.
-import { atLeast, Badge, count, duration, href, html, Page, PagedList } from "../frame/index.js";
+import { about, Badge, count, duration, href, html, Page, PagedList } from "../frame/index.js";
 import { State } from "./states.js";
 
-export const lagOf = (group) => atLeast(group, group.lag_records);
+export const lagOf = (group) => about(group, group.lag_records);
 
 export const GROUP_COLUMNS = [
   { label: "Group", wide: true, cell: (row) => html`<a href=${href(["groups", row.group])}>${row.group}</a>` },

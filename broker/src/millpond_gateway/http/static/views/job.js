@@ -1,5 +1,5 @@
 // One job: why it waits or has failed, its output, its run, its arguments and result, its time line, and its trace.
-import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Table, Time, url, useData, useState, Value } from "../frame/index.js";
+import { asJson, Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Table, Time, url, useData, useState, Value } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { capitalized, JobActions, progressOf, RetryJobNow, useMayChange } from "./jobs.js";
 import { BlockingJob, OrderAction } from "./orders.js";
@@ -121,8 +121,8 @@ function Details({ app, job }) {
     ${job.steps.length > 0 && html`<${Steps} app=${app} job=${job} />`}
     <div class="columns">
       <${Card} title="Timeline"><${Timeline} job=${job} /><//>
-      <${Card} title="Arguments"><${Value} value=${job.arguments} label="Arguments" /><//>
-      ${job.state === "done" && html`<${Card} title="Result"><${Value} value=${job.result} label="Result" /><//>`}
+      <${Card} title="Arguments"><${Value} value=${asJson(job.arguments)} label="Arguments" /><//>
+      ${job.state === "done" && html`<${Card} title="Result"><${Value} value=${asJson(job.result)} label="Result" /><//>`}
       <${Card} title="Details"><${Facts} items=${factsOf(app, job)} /><//>
     </div>
     <${Message} app=${app} job=${job} />`;

@@ -1,6 +1,6 @@
 // The jobs of an app: a list for each state, and the buttons for one job or for a filter.
 import {
-  Action, api, Choice, count, Dialog, Field, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
+  Action, api, asJson, Choice, count, Dialog, Field, Filter, href, html, Notice, PagedList, Preview, REFRESH_MS, Time, url, useData, useQuery, useRights,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { retryNow } from "./reruns.js";
@@ -82,7 +82,7 @@ function States({ app, state, waiting, filter }) {
 }
 
 function outcomeOf(job) {
-  if (job.state === "done") return html`<${Preview} value=${job.result} />`;
+  if (job.state === "done") return html`<${Preview} value=${asJson(job.result)} />`;
   if (job.state === "running" && job.progress) return progressOf(job.progress);
   if (job.waits_for === "order") return "Waiting for its order";
   if (job.is_waiting) return job.step === null ? "Waiting for batch" : html`In step <bdi>${job.step}</bdi>`;
@@ -101,12 +101,12 @@ export function Jobs({ app, tasks, queues }) {
   const { task, queue, failure, field, "jobs.q": text } = query;
   const [path, chosen] = [url`/v1/apps/${app}`, { state, waiting, task, queue, failure, field }];
   const which = [task && `for task ${task}`, queue && `in queue ${queue}`, failure && "with this failure", field && `with argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
-  const buttons = (job) => html`<span class="actions"><${RetryJobNow} app=${app} job=${job} small /><${JobActions} app=${app} job=${job} small /></span>`;
+  const buttons = (job) => html`<span class="actions upright"><${RetryJobNow} app=${app} job=${job} small /><${JobActions} app=${app} job=${job} small /></span>`;
   const columns = [
-    { label: "Job", cell: (job) => html`<div class="cause"><a class="short" href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
+    { label: "Job", cell: (job) => html`<div class="cause"><a class="short" title=${job.task} href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
     { label: "State", cell: (job) => html`<${State} state=${stateOf(job)} />` },
-    { label: "Arguments", wide: true, cell: (job) => html`<${Preview} value=${job.arguments} />` },
-    { label: "Outcome", wide: true, cell: outcomeOf },
+    { label: "Arguments", wide: true, cell: (job) => html`<div class="lines"><${Preview} value=${asJson(job.arguments)} /></div>` },
+    { label: "Outcome", wide: true, cell: (job) => html`<div class="lines">${outcomeOf(job)}</div>` },
     { label: "Attempts", number: true, cell: (job) => count(job.attempts) },
     { label: "Time", cell: (job) => html`<${Time} at=${job.finished_at ?? job.due_at ?? job.enqueued_at} />` },
     allowed && state !== "done" && { label: "", cell: buttons },

@@ -1,7 +1,7 @@
 // The messages of a topic, of all partitions: searched by the gateway, or followed live.
 import {
-  api, Badge, count, Empty, Facts, Field, firstPages, href, html, Loaded, Notice, PAGE_ROWS, PagedList, Preview, refresh, Table, Time, url,
-  useLoad, useMemo, useQuery, useState, Value,
+  api, Badge, count, Empty, Facts, Field, firstPages, href, html, Incomplete, Loaded, Notice, PAGE_ROWS, PagedList, Preview, refresh, Table, Time, url,
+  useLoad, useMemo, useQuery, useState, Value, valueOf,
 } from "../frame/index.js";
 
 const LIVE_ROWS = 200;
@@ -9,24 +9,14 @@ const LIVE_PAUSE_MS = 300; // between two polls, so that a busy topic does not k
 const LIVE_WAIT_SECONDS = 20;
 
 const keyOf = ({ topic, partition, offset }) => `${topic}:${partition}:${offset}`;
-const isJson = ({ headers }) =>
-  (Array.isArray(headers) ? Object.fromEntries(headers) : headers)["content-type"] === "application/json";
+const priorityOf = (message, topic) => message.topic !== topic && html`<${Badge}>${message.topic.slice(topic.length + 1)}<//>`;
 
-// A JSON string keeps its quotes, so that "7" differs from 7.
-function shownValue(message) {
-  if ("decoded" in message) return message.decoded;
-  return isJson(message) && typeof message.value === "string" ? JSON.stringify(message.value) : message.value;
-}
-
-// The gateway returns null for both a tombstone and JSON's null.
-const Null = ({ message }) => html`<${Badge}>${isJson(message) ? "null or tombstone" : "tombstone"}<//>`;
-
-const COLUMNS = [
+const columnsOf = (topic) => [
   { label: "Time", cell: ({ timestamp }) => html`<${Time} at=${timestamp} exact />` },
-  { label: "Partition", number: true, cell: ({ partition }) => partition },
+  { label: "Partition", number: true, cell: (message) => html`${priorityOf(message, topic)} ${message.partition}` },
   { label: "Offset", number: true, cell: ({ offset }) => offset },
   { label: "Key", cell: ({ key }) => html`<div class="key"><${Preview} value=${key} /></div>` },
-  { label: "Value", wide: true, cell: (message) => (message.value === null ? html`<${Null} message=${message} />` : html`<${Preview} value=${shownValue(message)} />`) },
+  { label: "Value", wide: true, cell: (message) => (valueOf(message) === null ? html`<${Badge}>tombstone<//>` : html`<${Preview} value=${valueOf(message)} />`) },
 ];
 
 // The columns of a download. `of` finds the message in a row.
@@ -35,7 +25,7 @@ export const messageFields = (of) => [
   { name: "partition", number: true, of: (row) => of(row).partition },
   { name: "offset", number: true, of: (row) => of(row).offset },
   { name: "key", of: (row) => of(row).key },
-  { name: "value", of: (row) => shownValue(of(row)) },
+  { name: "value", of: (row) => valueOf(of(row)) },
   { name: "headers", of: (row) => of(row).headers },
 ];
 
@@ -46,7 +36,7 @@ function detail(message) {
   return html`
     <div class="stack">
       <h2 class="label">${"decoded" in message ? "Value, decoded with its schema" : "Value"}</h2>
-      <${Value} value=${shownValue(message)} />
+      <${Value} value=${valueOf(message)} />
       ${key !== null && html`<h2 class="label">Key</h2><div>${code(key)}</div>`}
       ${pairs.length > 0 && html`<h2 class="label">Headers</h2><${Facts} items=${pairs.map(([name, value]) => [name, code(value)])} />`}
       <div><a href=${href(["topics", topic], { from: "offset", partition, offset })}>Browse from this message</a></div>
@@ -94,23 +84,24 @@ function Search({ topic }) {
 }
 
 // Begins with the newest messages, and then waits at the gateway for further ones.
-function Live({ path, filters }) {
+function Live({ path, filters, columns }) {
   const dependencies = [path, JSON.stringify(filters)];
   const seen = useMemo(() => ({ rows: [], tail: null, hasSkipped: false }), dependencies);
   async function poll(signal) {
     const query = seen.tail ? { after: seen.tail, wait: LIVE_WAIT_SECONDS, limit: LIVE_ROWS } : { limit: PAGE_ROWS };
-    const { messages, tail } = await api("GET", path, { query: { ...filters, ...query }, signal });
+    const { messages, tail, complete } = await api("GET", path, { query: { ...filters, ...query }, signal });
     seen.rows = seen.tail ? [...messages.reverse(), ...seen.rows].slice(0, LIVE_ROWS) : messages;
     const isBehind = messages.length >= LIVE_ROWS;
     seen.tail = isBehind ? null : tail; // begin again with the newest, instead of falling ever further behind
     seen.hasSkipped ||= isBehind;
-    return { ...seen };
+    return { ...seen, complete };
   }
   return html`
-    <${Loaded} of=${useLoad(poll, dependencies, { every: LIVE_PAUSE_MS })}>${({ rows, hasSkipped }) => html`
+    <${Loaded} of=${useLoad(poll, dependencies, { every: LIVE_PAUSE_MS })}>${({ rows, hasSkipped, complete }) => html`
+      ${!complete && html`<${Incomplete} />`}
       ${hasSkipped && html`<${Notice}>Messages are arriving too fast to display, so some are skipped. Try a filter.<//>`}
       ${rows.length
-        ? html`<${Table} label="messages" rows=${rows} columns=${COLUMNS} rowKey=${keyOf} detail=${detail} />`
+        ? html`<${Table} label="messages" rows=${rows} columns=${columns} rowKey=${keyOf} detail=${detail} />`
         : html`<${Empty}>Waiting for messages…<//>`}
       <small>New messages appear at the top. Only the latest ${LIVE_ROWS} are shown.</small>`}
     <//>`;
@@ -119,7 +110,7 @@ function Live({ path, filters }) {
 export function Messages({ topic }) {
   const [{ from, offset, time, partition, text, key, header, field, live }] = useQuery();
   const path = url`/v1/topics/${topic.name}/messages`;
-  const filters = { partition, text, key, header, field };
+  const filters = { partition, text, key, header, field, partial: true };
   const isSearch = Boolean(text || key || header || field);
   const start = { oldest: { start: "oldest" }, offset: { offset }, time: { timestamp: time } }[from];
   const progress = ({ answer }) => isSearch && `${count(answer.scanned)} of ${count(answer.total)} searched`;
@@ -127,10 +118,10 @@ export function Messages({ topic }) {
     <section class="card">
       <${Search} topic=${topic} />
       ${live
-        ? html`<${Live} path=${path} filters=${filters} />`
+        ? html`<${Live} path=${path} filters=${filters} columns=${columnsOf(topic.name)} />`
         : html`
           <${PagedList} name="messages" path=${path} query=${{ ...filters, ...start }} items="messages" filter=${null} every=${0} progress=${progress}
             download=${{ file: topic.name, fields: messageFields((row) => row) }}
-            columns=${COLUMNS} rowKey=${keyOf} detail=${detail} isFiltered=${isSearch || Boolean(partition || offset || time)} empty="No messages." />`}
+            columns=${columnsOf(topic.name)} rowKey=${keyOf} detail=${detail} isFiltered=${isSearch || Boolean(partition || offset || time)} empty="No messages." />`}
     </section>`;
 }

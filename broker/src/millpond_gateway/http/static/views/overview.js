@@ -1,5 +1,8 @@
 // The cluster, what needs attention, the last hour in charts, and the apps, queues and groups.
-import { atLeast, Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, rowsOf, Table, useData, useQuery } from "../frame/index.js";
+import {
+  about, atLeast, Badge, Card, count, duration, href, html, Icon, Incomplete, Loaded, Page, PagedList, plural, REFRESH_MS, rowsOf, Table, url,
+  useData, useQuery, useRights,
+} from "../frame/index.js";
 import { Cluster, EventList, EVENTS_MAX, outagesIn, useBrokerLoad, useEvents } from "./cluster.js";
 import { lagOf } from "./groups.js";
 import { History } from "./history.js";
@@ -74,10 +77,19 @@ const QUEUES = [
   { label: "Dead", number: true, cell: (queue) => deadOf(queue, href(["queues", queue.topic, queue.group], { tab: "dead" })) },
 ];
 
+// A job that waits in a step or for its order has no message, so the queues give only a lower bound.
+function Unfinished({ app }) {
+  const mayCount = useRights()("view", "topic", `tasks.${app.app}.state`) && app.complete !== false;
+  const { data, loading } = useData(mayCount ? url`/v1/apps/${app.app}/counts` : null, { limit: 1 }, { every: 3 * REFRESH_MS });
+  if (!data) return !loading && atLeast({ complete: false }, app.ready + app.leased + app.waiting);
+  const { scheduled, queued, running, retrying } = data.counts;
+  return about({ is_estimate: !data.complete }, scheduled + queued + running + retrying);
+}
+
 const APPS = [
   { label: "App", wide: true, cell: ({ app }) => html`<a href=${href(["tasks", app])}>${app}</a>` },
   { label: "Workers", number: true, cell: (app) => atLeast(app, app.workers) },
-  { label: "Unfinished jobs", number: true, cell: (app) => atLeast(app, app.ready + app.leased + app.waiting) },
+  { label: "Unfinished jobs", number: true, cell: (app) => html`<${Unfinished} app=${app} />` },
   { label: "Failed jobs", number: true, cell: (app) => deadOf(app, href(["tasks", app.app], { tab: "failures" })) },
 ];
 

@@ -1,10 +1,10 @@
 // One message of a work queue: why it failed, what it contains, and where it is.
 import {
-  Card, Code, count, Facts, href, html, Loaded, Notice, Page, Preview, steps, Time, url, useLoad, useRights, Value,
+  Card, Code, count, Facts, href, html, Loaded, Notice, Page, Preview, steps, Time, url, useLoad, useRights, Value, valueOf,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { causeOf, KeyLink } from "./key-lists.js";
-import { MessageActions, valueOf } from "./queue.js";
+import { MessageActions } from "./queue.js";
 import { State } from "./states.js";
 import { headersOf, Trace } from "./trace.js";
 

@@ -1,7 +1,7 @@
 // One work queue: its counts, a list for each state, its failures and its workers.
 import {
   Card, count, duration, Facts, Filter, href, html, Loaded, Notice, Page, PagedList, plural, Preview, Stats, Tabs,
-  Time, url, useData, useQuery, useRights, useTab,
+  Time, url, useData, useQuery, useRights, useTab, valueOf,
 } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { Failures } from "./failures.js";
@@ -27,7 +27,6 @@ const FIELDS = [
 ];
 
 export const nounOf = (state) => (state === "dead" ? "dead letter" : "message");
-export const valueOf = (message) => ("decoded" in message ? message.decoded : message.value);
 
 // The buttons for the messages of a filter, or for one.
 export function MessageActions({ topic, filter, suffix = "", ...rest }) {

@@ -27,10 +27,10 @@ function bodyOf({ topic, partition, target, amount }) {
   return { ...where, [target === "offset" ? "to" : "shift"]: Number(amount) };
 }
 
-function Changes({ changes }) {
+function Changes({ changes, isEstimate }) {
   const moved = (sign) => plural(changes.reduce((sum, row) => sum + Math.max(0, sign * (row.lag_after - row.lag_before)), 0), "record");
   return html`
-    <p role="status">The group will read <strong>${moved(1)}</strong> again, and skip <strong>${moved(-1)}</strong>.</p>
+    <p role="status">The group will read ${isEstimate && "up to "}<strong>${moved(1)}</strong> again, and skip ${isEstimate && "up to "}<strong>${moved(-1)}</strong>.</p>
     <${Table} label="Preview" columns=${COLUMNS} rows=${changes} rowKey=${nameOf} />`;
 }
 
@@ -45,7 +45,7 @@ async function apply(path, changes, { signal, progress }) {
 }
 
 export function Reset({ initial, close }) {
-  const found = useData(url`/v1/groups/${initial.group}`, {}, { isLive: true }).data ?? initial;
+  const found = useData(url`/v1/groups/${initial.group}`, { partial: true }, { isLive: true }).data ?? initial;
   const topics = [...new Set(found.offsets.map((each) => each.topic))];
   const [form, setForm] = useState({ topic: topics[0], partition: "", target: "beginning", amount: "" });
   const [path, body, isInUse] = [url`/v1/groups/${found.group}/offsets`, bodyOf(form), found.members.length > 0];
@@ -64,6 +64,6 @@ export function Reset({ initial, close }) {
     <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />
     ${INPUTS[form.target] && html`<${Field} key=${form.target} required ...${INPUTS[form.target]} ...${bound("amount")} />`}
     ${error && html`<${Notice} tone="bad">${error.message}<//>`}
-    ${changes && html`<${Changes} changes=${changes} />`}
+    ${changes && html`<${Changes} changes=${changes} isEstimate=${found.offsets.some((each) => each.topic === form.topic && each.is_estimate)} />`}
   <//>`;
 }

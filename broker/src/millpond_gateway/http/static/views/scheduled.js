@@ -1,11 +1,12 @@
 // Scheduled messages and crons of all topics, by their next time.
 import {
-  Action, api, Badge, bytes, Choice, Facts, href, html, Loaded, Page, PagedList, Preview, Time, url, useData, useQuery, useRights, Value,
+  Action, api, Badge, bytes, Choice, Facts, href, html, Loaded, Page, PagedList, Preview, Time, url, useData, useLoad, useMemo, useQuery,
+  useRights, Value,
 } from "../frame/index.js";
-import { valueOf } from "./queue.js";
 import { headersOf } from "./trace.js";
 
 const KINDS = [["", "All types"], ["false", "One-time"], ["true", "Recurring"]];
+const PREVIEW_BYTES_MAX = 64_000;
 const pathOf = (row) => url`/v1/topics/${row.topic}/scheduled/${row.id}`;
 
 function Contents({ row }) {
@@ -17,10 +18,19 @@ function Contents({ row }) {
       ["Blocked because", row.reason || null],
       ["Key", row.key === null ? null : html`<${Preview} value=${row.key} />`],
       ["Priority", row.priority],
+      ["Size", bytes(row.size_bytes)],
       ...headersOf(found).map(([name, value]) => [`Header ${name}`, html`<${Preview} value=${value} />`]),
     ]} />
-    <${Value} value=${valueOf(found)} />
+    <${Value} value=${found.value} />
   `}<//>`;
+}
+
+// The list has no values, so each row asks once for its own. The message may have been delivered meanwhile.
+function ValueCell({ row }) {
+  const isShown = useRights()("view", "topic", row.topic) && row.size_bytes <= PREVIEW_BYTES_MAX;
+  const asked = useMemo(() => isShown && api("GET", pathOf(row)).catch(() => null), [row.at, row.size_bytes]);
+  const { data } = useLoad(async () => asked, [asked], { every: 0 });
+  return data ? html`<${Preview} value=${data.value} />` : html`<span class="quiet">${bytes(row.size_bytes)}</span>`;
 }
 
 function Cancel({ row }) {
@@ -29,7 +39,9 @@ function Cancel({ row }) {
   const noun = row.cron ? "schedule" : "message";
   const confirm = {
     title: `Cancel 1 ${noun}?`,
-    body: html`<p class="reason">${row.id}</p><p>${row.cron ? "This schedule will no longer publish" : "This message will not be published"} to ${row.topic}. This cannot be undone.</p>`,
+    body: html`<p class="reason">${row.id}</p>
+      <${Facts} items=${[["Key", html`<${Preview} value=${row.key} />`], ["Value", html`<${ValueCell} row=${row} />`]]} />
+      <p>${row.cron ? "This schedule will no longer publish" : "This message will not be published"} to ${row.topic}. This cannot be undone.</p>`,
     label: `Cancel 1 ${noun}`,
   };
   return html`<${Action} label="Cancel" small danger allowed=${may("write", "topic", row.topic)} confirm=${confirm}
@@ -40,10 +52,11 @@ const repeatsOf = ({ cron, timezone }) => (cron ? html`<code>${cron}</code> ${!c
 
 const COLUMNS = [
   { label: "Next delivery", cell: (row) => html`<${Time} at=${row.at} /> ${row.reason && html`<${Badge} tone="bad">blocked<//>`}` },
-  { label: "ID", wide: true, cell: (row) => row.id },
+  { label: "ID", cell: (row) => html`<div class="key clamp" title=${row.id}>${row.id}</div>` },
+  { label: "Key", cell: (row) => html`<div class="key"><${Preview} value=${row.key} /></div>` },
+  { label: "Value", wide: true, cell: (row) => html`<${ValueCell} row=${row} />` },
   { label: "Destination", cell: ({ app, topic }) => html`<a class="short" href=${href(app ? ["tasks", app] : ["topics", topic])}>${app ? `App ${app}` : topic}</a>` },
   { label: "Schedule", cell: repeatsOf },
-  { label: "Size", number: true, cell: (row) => bytes(row.size_bytes) },
   { label: "", cell: (row) => html`<${Cancel} row=${row} />` },
 ];
 

@@ -1,5 +1,5 @@
 // The steps of a job. One that waits for a signal or a message can get it, and a job that has ended can go back to one.
-import { Action, api, bytes, Card, count, Dialog, duration, Field, html, parseExactly, plural, Preview, Table, Time, url, useMemo } from "../frame/index.js";
+import { Action, api, asJson, bytes, Card, count, Dialog, duration, Field, html, parseExactly, plural, Preview, Table, Time, url, useMemo } from "../frame/index.js";
 import { capitalized, useMayChange } from "./jobs.js";
 
 const ROWS_MAX = 200;
@@ -42,7 +42,7 @@ function Message({ path, channel, close }) {
 }
 
 // The buttons that send a signal or a message to an unfinished job. A message can go to any channel, and the dialog
-// proposes one on which the job waits, or else its latest. It is not offered if all that the job has asked for is a signal.
+// proposes one on which the job waits, or else its latest. It is not offered until the job has asked for a message.
 export function SendToJob({ app, job }) {
   const allowed = useMayChange(app)(job.queue) && !job.finished_at;
   const path = url`/v1/apps/${app}/jobs/${job.id}`;
@@ -51,7 +51,7 @@ export function SendToJob({ app, job }) {
   const channel = (receiving.find((step) => isWaiting(job, step)) ?? receiving.at(-1))?.channel;
   return html`
     <${Action} label="Send signal" primary allowed=${allowed && signal} dialog=${(close) => html`<${Signal} path=${path} step=${signal} close=${close} />`} />
-    <${Action} label="Send message" allowed=${allowed && (channel || !signal)}
+    <${Action} label="Send message" allowed=${allowed && channel}
       dialog=${(close) => html`<${Message} path=${path} channel=${channel} close=${close} />`} />`;
 }
 
@@ -73,7 +73,7 @@ function Actions({ path, job, step }) {
 
 function outcomeOf(step) {
   if (step.result_bytes !== null) return html`<span class="quiet">${bytes(step.result_bytes)}, too large to show here</span>`;
-  return (step.error ?? step.result) !== null && html`<${Preview} value=${step.error ?? step.result} />`;
+  return (step.error ?? step.result) !== null && html`<${Preview} value=${step.error ?? asJson(step.result)} />`;
 }
 
 export function Steps({ app, job }) {

@@ -1,6 +1,6 @@
 // One topic: its size, its messages, its partitions, its readers and its settings.
 import {
-  Action, api, atLeast, bytes, Card, count, Dialog, Field, go, href, html, Incomplete, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats,
+  about, Action, api, atLeast, bytes, Card, count, Dialog, Field, go, href, html, Incomplete, List, Loaded, mayPass, Notice, Page, PagedList, plural, Stats,
   Tabs, url, useData, useRights, useTab, wholeList,
 } from "../frame/index.js";
 import { GROUP_COLUMNS } from "./groups.js";
@@ -11,30 +11,24 @@ import { QUEUE_COLUMNS } from "./queues.js";
 import { Send } from "./send.js";
 import { Settings } from "./topic-settings.js";
 
-const messagesIn = (partition) => (partition.high_watermark === null ? null : partition.high_watermark - partition.log_start);
-const withPriorities = (topic) => [topic.partitions, ...Object.values(topic.priority_partitions)].flat();
+const withPriorities = (topic) =>
+  Object.entries({ [topic.name]: topic.partitions, ...topic.priority_partitions }).flatMap(([name, partitions]) => partitions.map((each) => ({ ...each, topic: name })));
 const sum = (rows, of) => rows.reduce((total, row) => total + (of(row) ?? 0), 0);
-const isKnown = (partitions) => partitions.every((partition) => messagesIn(partition) !== null);
-const totalOf = (partitions, of, format) => atLeast({ complete: isKnown(partitions) }, sum(partitions, of), format);
-const sizeOf = (partitions) => totalOf(partitions, (partition) => partition.size_bytes, bytes);
+const certaintyOf = (partitions) => ({ complete: partitions.every((each) => each.messages !== null), is_estimate: partitions.some((each) => each.is_estimate) });
+const messagesIn = (partitions) => sum(partitions, (each) => each.messages);
+const sizeOf = (partitions) => atLeast(certaintyOf(partitions), sum(partitions, (each) => each.size_bytes), bytes);
 const numbers = (label, of, format = count) => ({ label, number: true, cell: (partition) => format(of(partition)), sort: of });
 
 function Storage({ topic }) {
+  const nameOf = (row) => `Partition ${row.partition}${row.topic === topic.name ? "" : ` of ${row.topic}`}`;
   const columns = [
-    {
-      label: "Partition",
-      wide: true,
-      sort: ({ partition }) => partition,
-      cell: ({ partition }) => html`<a href=${href(["topics", topic.name], { partition })}>Partition ${partition}</a>`,
-    },
+    { label: "Partition", wide: true, sort: nameOf, cell: (row) => html`<a href=${href(["topics", row.topic], { partition: row.partition })}>${nameOf(row)}</a>` },
     numbers("First offset", (partition) => partition.log_start),
     numbers("Next offset", (partition) => partition.high_watermark),
-    numbers("Messages", messagesIn),
+    { ...numbers("Messages", (partition) => partition.messages), cell: (partition) => about(partition, partition.messages) },
     numbers("Size", (partition) => partition.size_bytes, bytes),
   ];
-  return html`
-    <${List} name="partitions" rows=${topic.partitions} columns=${columns} rowKey=${({ partition }) => partition}
-      text=${({ partition }) => `partition ${partition}`} />`;
+  return html`<${List} name="partitions" rows=${withPriorities(topic)} columns=${columns} rowKey=${nameOf} text=${nameOf} />`;
 }
 
 const Readers = ({ topic }) => html`
@@ -49,7 +43,10 @@ const Readers = ({ topic }) => html`
 
 function AddPartitions({ topic, close }) {
   const now = topic.partitions.length;
-  const submit = ({ partitions, reorder }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions), reorder_keys: Boolean(reorder) } });
+  const submit = ({ partitions, reorder }) => api("PATCH", url`/v1/topics/${topic.name}`, { body: { partitions: Number(partitions), reorder_keys: Boolean(reorder) } }).catch((error) => {
+    if (!error.message.includes("--reorder-keys")) throw error;
+    throw new Error(`The topic ${error.status === 400 ? "has" : "may have"} keyed messages. To give up their order, select “Reorder keys”. Otherwise, create a new topic.`);
+  });
   return html`
     <${Dialog} title="Add partitions" label="Add" close=${close} submit=${submit} done=${(changed) => `The topic now has ${plural(changed.partitions.length, "partition")}.`}>
       <${Field} label="Total partitions" name="partitions" type="number" min=${now + 1} initial=${now + 1} required hint="Currently ${count(now)}." />
@@ -80,7 +77,8 @@ function usersOf(groups, queues) {
 // Counts anew, since the numbers on the page may be old.
 async function askToDelete(name, signal) {
   const partitions = withPriorities(await api("GET", url`/v1/topics/${name}`, { signal }));
-  const messages = `${isKnown(partitions) ? "" : "at least "}${plural(sum(partitions, messagesIn), "message")}`;
+  const { complete, is_estimate: isEstimate } = certaintyOf(partitions);
+  const messages = `${isEstimate ? "about " : complete ? "" : "at least "}${plural(messagesIn(partitions), "message")}`;
   const list = (items, query) => wholeList(`/v1/summaries/${items}`, items, query, signal);
   const lists = await Promise.all([list("topics", { all: true }), list("groups", { topic: name }), list("queues", { topic: name })]);
   const [topics, groups, queues] = lists.map(({ rows }) => rows);
@@ -90,11 +88,14 @@ async function askToDelete(name, signal) {
     body: html`
       <p>This deletes <b>${messages}</b> (${sizeOf(partitions)}) in ${plural(partitions.length, "partition")}. ${deletedWith(name, topics)} It cannot be undone.</p>
       ${users.length > 0 && html`<${Notice} tone="warn"><div><b>The topic has consumers.</b>${users.map((text) => html`<p>${text}</p>`)}</div><//>`}
-      ${!lists.every(({ complete }) => complete) && html`<${Incomplete} />`}`,
+      ${!lists.every((each) => each.complete) && html`<${Incomplete} />`}`,
     label: "Delete topic",
     typed: name,
   };
 }
+
+const noteOf = ({ config, priority_partitions: priorities }) =>
+  [Object.keys(priorities).length > 0 && "in all priorities", config.cleanup_policy !== "delete" && "before compaction"].filter(Boolean).join(", ");
 
 export function Topic({ topic: name }) {
   const result = useData(url`/v1/topics/${name}`);
@@ -117,7 +118,7 @@ export function Topic({ topic: name }) {
     <${Page} title=${name} trail=${[["Topics", href(["topics"])]]} actions=${actions}>
       <${Loaded} of=${result}>${(topic) => html`
         <${Stats} items=${[
-          { label: "Messages", value: totalOf(withPriorities(topic), messagesIn), note: topic.config.cleanup_policy !== "delete" && "before compaction" },
+          { label: "Messages", value: about(certaintyOf(withPriorities(topic)), messagesIn(withPriorities(topic))), note: noteOf(topic) },
           { label: "Size", value: sizeOf(withPriorities(topic)) },
           { label: "Partitions", value: count(topic.partitions.length) },
           { label: "Replicas", value: count(topic.replicas), note: `min. in-sync: ${topic.min_insync}` },

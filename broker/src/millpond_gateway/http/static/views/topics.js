@@ -1,7 +1,6 @@
 // The list of topics, and the dialog that creates one.
-import { Action, api, atLeast, Badge, bytes, Choice, compact, count, Dialog, Field, go, href, html, Page, PagedList, useQuery, useRights } from "../frame/index.js";
-
-const DAY_MS = 86_400_000;
+import { about, Action, api, atLeast, Badge, bytes, Choice, compact, count, Dialog, Field, go, href, html, Page, PagedList, useQuery, useRights, useState } from "../frame/index.js";
+import { useParsed } from "./topic-settings.js";
 
 const COLUMNS = [
   { label: "Topic", wide: true, cell: ({ name }) => html`<a href=${href(["topics", name])} title=${name}>${name}</a>` },
@@ -15,24 +14,27 @@ const COLUMNS = [
   },
   { label: "Partitions", number: true, cell: (topic) => count(topic.partitions) },
   { label: "Replicas", number: true, cell: (topic) => count(topic.replicas) },
-  { label: "Messages", number: true, cell: (topic) => atLeast(topic, topic.messages) },
+  { label: "Messages", number: true, cell: (topic) => about(topic, topic.messages) },
   { label: "Size", number: true, cell: (topic) => atLeast(topic, topic.size_bytes, bytes) },
   { label: "Written/s", number: true, cell: (topic) => atLeast(topic, topic.records_in, compact) },
 ];
 
 function NewTopic({ close }) {
-  async function submit({ name, partitions, replicas, cleanup, days }) {
-    const config = { cleanup_policy: cleanup, ...(days && { retention_ms: Number.isNaN(Number(days)) ? days : Math.round(days * DAY_MS) }) };
+  const [retention, setRetention] = useState("");
+  const parsed = useParsed("retention_ms", retention);
+  async function submit({ name, partitions, replicas, cleanup }) {
+    const config = { cleanup_policy: cleanup, ...(retention && { retention_ms: parsed.value }) };
     await api("POST", "/v1/topics", { body: { name, partitions: Number(partitions), replicas: replicas ? Number(replicas) : null, config } });
     go(href(["topics", name]));
   }
   return html`
-    <${Dialog} title="Create a topic" label="Create" close=${close} submit=${submit} done="Topic created.">
+    <${Dialog} title="Create a topic" label="Create" close=${close} submit=${submit} disabled=${retention && !parsed.isValid} done="Topic created.">
       <${Field} label="Name" name="name" required />
       <div class="fields">
         <${Field} label="Partitions" name="partitions" type="number" min="1" initial="3" required />
         <${Field} label="Replicas" name="replicas" type="number" min="1" placeholder="default" />
-        <${Field} label="Retention (days)" name="days" pattern="[0-9.].*" placeholder="default" hint="Or with a unit: 12h." />
+        <${Field} label="Retention" placeholder="default" value=${retention} onInput=${(event) => setRetention(event.target.value)}
+          hint=${parsed.hint || "Such as 30d or 12h."} />
       </div>
       <${Field} label="Cleanup policy" name="cleanup" hint="Other settings can be changed once the topic exists."
         options=${[["delete", "Delete old messages"], ["compact", "Keep the latest message per key"], ["both", "Both"]]} />
