@@ -9,6 +9,8 @@ from pathlib import Path
 
 import millpond
 import millpond.sync
+import millpond.sync.consumer  # the SDK would import these two within the first timed call
+import millpond.worker
 from bench.compare.records import Invoice, ModelRecord
 from bench.compare.settings import MEMBERS, Setting
 from bench.compare.system import (

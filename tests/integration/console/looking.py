@@ -44,6 +44,11 @@ def search(page, text):
     page.wait_for_url(lambda url: unquote_plus(url.partition(".q=")[2].partition("&")[0]) == text)
 
 
+def is_whole(element):
+    """Whether nothing of it is cut off, or has to be scrolled to."""
+    return element.evaluate("(it) => it.scrollWidth <= it.clientWidth && it.scrollHeight <= it.clientHeight")
+
+
 def changing_buttons(page):
     """The buttons of the view that would change something."""
     return page.locator("main button").filter(has_text=_CHANGES)

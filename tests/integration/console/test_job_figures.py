@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from millpond.tasks import App, current
-from tests.integration.console.looking import button, rows
+from tests.integration.console.looking import button, is_whole, rows
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
@@ -50,7 +50,7 @@ def test_failed_jobs_are_explained_by_their_own_error(console, app):
 
 def test_dead_letters_are_not_explained_by_purged_ones(console, gateway):
     topic = gateway.topic()
-    for key, count in (("anna", 5), ("ben", 1)):
+    for key, count in (("ben", 1), ("anna", 25)):
         gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"key": key, "value": "v"}] * count)
         for _ in range(count):
             (message,) = gateway.ok(
@@ -58,7 +58,7 @@ def test_dead_letters_are_not_explained_by_purged_ones(console, gateway):
             )["messages"]
             outcome = {"receipt": message["receipt"], "outcome": "reject", "reason": f"{key} has no card"}
             gateway.ok("POST", "/v1/queues/settle", [outcome])
-    block_until(lambda: len(gateway.ok("GET", f"/v1/queues/{topic}/search?group=g")["messages"]) == 6)
+    block_until(lambda: len(gateway.ok("GET", f"/v1/queues/{topic}/search?group=g")["messages"]) == 26)
     gateway.ok("POST", f"/v1/queues/{topic}/bulk?group=g&action=purge&key=anna")
     page = console.open(f"/?attention=all&problems.q={topic}")
     expect(rows(page, "1 dead letter")).to_contain_text("ben has no card")
@@ -75,9 +75,8 @@ def test_the_table_of_jobs_has_room_for_arguments_and_buttons(console, app):
     page = console.open(f"/tasks/{app.name}")
     expect(button(rows(page), "Cancel job")).to_be_visible()
     console.check("jobs-with-buttons")
-    is_whole = "(it) => it.scrollWidth <= it.clientWidth && it.scrollHeight <= it.clientHeight"
-    assert page.locator("main .table").evaluate(is_whole)
-    assert page.locator("main .preview", has_text="accounts@mueller").evaluate(is_whole)
+    assert is_whole(page.locator("main .table"))
+    assert is_whole(page.locator("main .preview", has_text="accounts@mueller"))
 
 
 def test_a_message_is_offered_only_to_a_job_that_has_asked_for_one(console, app):

@@ -112,6 +112,10 @@ def test_an_offline_partition_leaves_the_messages_and_the_lag_of_the_others_read
         expect(page.locator("main")).to_contain_text("may be incomplete")
         assert len(download(page, "JSON")) == 4
         expect(page.get_by_text("a partition is offline")).to_be_visible()
+        tab(page, "Partitions").click()
+        expect(rows(page, "offline")).to_contain_text("Last in sync")
+        path = "/v1/topics/orders/messages?partial=true"
+        first = gateway.ok("GET", f"{path}&limit=3")
         page.goto("/#/groups/billing")
         expect(stat(page, "Lag in records")).to_have_text("2+")
         expect(page.locator("main")).to_contain_text(f"orders-{lost}")
@@ -119,3 +123,7 @@ def test_an_offline_partition_leaves_the_messages_and_the_lag_of_the_others_read
         cluster.restart(2)
         expect(stat(page, "Lag in records")).to_have_text("3")
         page.close()
+        assert not gateway.ok("GET", f"{path}&after={first['next']}")["complete"]
+        gateway.ok("POST", "/v1/topics/orders/messages", [{"value": "new", "partition": lost}])
+        later = gateway.ok("GET", f"{path}&after={first['tail']}&wait=20")
+        assert ([each["value"] for each in later["messages"]], later["complete"]) == (["new"], True)

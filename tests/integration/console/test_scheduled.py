@@ -16,6 +16,7 @@ from tests.integration.console.looking import (
     changing_buttons,
     dialog,
     elements_from_markup,
+    is_whole,
     rows,
     search,
 )
@@ -59,6 +60,7 @@ def test_messages_and_crons_show_their_next_time_and_one_is_cancelled(console, c
     rows(page, "reminder").locator("[aria-expanded]").click()
     expect(page.locator("main")).to_contain_text(FOREIGN)
     console.check("scheduled")
+    assert is_whole(page.locator("main .table"))
     button(rows(page, MARKUP), "Cancel").click()
     expect(dialog(page)).to_contain_text(AWKWARD_ID)
     expect(elements_from_markup(page)).to_have_count(0)

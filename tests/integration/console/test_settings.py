@@ -28,6 +28,11 @@ def test_a_retention_needs_its_unit_and_warns_only_if_it_deletes(console, gatewa
     save.click()
     expect(rows(page, "retention_ms changed")).to_contain_text("30 d")
     assert client.admin.describe_topic(topic).config["retention_ms"] == str(30 * 86_400_000)
+    button(page, "Change retention_ms").click()
+    button(dialog(page), "Use the default").click()
+    expect(dialog(page)).to_contain_text("7 days")
+    save.click()
+    expect(rows(page, "retention_ms changed")).to_have_count(0)
     for internal in ("restoring", "has_grown", "flush"):
         expect(rows(page).get_by_text(internal, exact=True).first).to_be_visible()
         expect(button(page, f"Change {internal}")).to_have_count(0)
@@ -37,6 +42,7 @@ def test_a_retention_needs_its_unit_and_warns_only_if_it_deletes(console, gatewa
     ("setting", "typed", "value", "deletes"),
     [
         ("retention_ms", "1h", "3600000", 0),
+        ("retention_ms", "8days12hours", "734400000", 0),
         ("retention_ms", "-1", "-1", 0),
         ("retention_bytes", "1GiB", "1073741824", 0),
         ("retention_bytes", "10", "10", 5),

@@ -12,9 +12,11 @@ from contextlib import suppress
 from typing import Final, Literal
 
 from millpond.admin import Admin
+from millpond.admin.queue_contents import QueueMessage
 from millpond.admin.scans import first_line, kind_of_reason
 from millpond.errors import MillpondError
 from millpond_gateway.http.attention import Finding, Kind, rank_of
+from millpond_gateway.http.steps import Walk
 
 FINDINGS_MAX: Final = 10
 SAMPLE_MESSAGES: Final = 20
@@ -39,12 +41,20 @@ async def add_causes(admin: Admin, found: list[Finding]) -> None:
 async def _add_cause(admin: Admin, finding: Finding) -> None:
     state, which = _SAMPLES[finding.kind]
     with suppress(MillpondError):
-        step = await admin.scan_queue(
-            finding.topic or "", finding.group or "", state=state, each=SAMPLE_MESSAGES
+        topic, group = finding.topic or "", finding.group or ""
+        walk = Walk(
+            lambda after, each: admin.scan_queue(
+                topic, group, state=state, in_order=True, after=after, each=each
+            ),
+            None,
         )
-        sample = [each.reason for each in step.items[:SAMPLE_MESSAGES]]
+        sample = await walk.page(SAMPLE_MESSAGES, _reasons_of)
         kinds = [reason and kind_of_reason(reason)[0].id for reason in sample]
         for kind, count in Counter(filter(None, kinds)).most_common(1):
             share = f"{count} of the {which} {len(sample)}" if len(sample) > 1 else f"The {which}"
             reason = first_line(sample[kinds.index(kind)])
             finding.cause = f"{finding.cause} {share} failed with: {reason}".lstrip()
+
+
+async def _reasons_of(messages: list[QueueMessage]) -> list[str]:
+    return [message.reason for message in messages]

@@ -57,7 +57,13 @@ class ScanAdmin(QueueContents):
     """Methods to read topics and queues page by page."""
 
     async def scan_records(
-        self, after: Cursor, *, backward: bool = False, each: int = 100, timeout: Duration | None = None
+        self,
+        after: Cursor,
+        *,
+        backward: bool = False,
+        in_order: bool = False,
+        each: int = 100,
+        timeout: Duration | None = None,
     ) -> Scan[Stored]:
         """Read the next page of records from a set of partitions, merged by timestamp.
 
@@ -65,6 +71,7 @@ class ScanAdmin(QueueContents):
             after: The cursor to continue from. Create the first with `millpond.admin.scans.cursor_of`, from
                 the offset ranges to read, and get later ones from `Scan.rest`.
             backward: Read the newest records first.
+            in_order: Keep the order of time across pages too. Pages may then be shorter, and a scan slower.
             each: Maximum records per partition in one page.
             timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -86,7 +93,7 @@ class ScanAdmin(QueueContents):
                 # The newest records did not fit, so try a shorter span.
                 count = max(1, min(count // 2, reached - first))
 
-        return await _step(spans, each, read, lambda record: record, backward=backward)
+        return await _step(spans, each, read, lambda record: record, backward=backward, in_order=in_order)
 
     async def scan_queue(
         self,
@@ -98,6 +105,7 @@ class ScanAdmin(QueueContents):
         id: str | None = None,  # noqa: A002 - as messages call it
         keys: Iterable[bytes] | None = None,
         oldest_first: bool = False,
+        in_order: bool = False,
         after: Cursor | None = None,
         each: int = 100,
         timeout: Duration | None = None,
@@ -118,6 +126,7 @@ class ScanAdmin(QueueContents):
                 `emails.dlq-0-3`, narrows the scan to that record.
             keys: Only messages with one of these keys.
             oldest_first: Return dead letters oldest first too, so that a redrive by pages keeps their order.
+            in_order: Keep the order of time across pages too. Pages may then be shorter, and a scan slower.
             after: The cursor from the previous page's `Scan.rest`. `None` starts a new scan.
             each: Maximum messages per partition in one page.
             timeout: Seconds to wait. `None` uses the client's timeout.
@@ -162,7 +171,9 @@ class ScanAdmin(QueueContents):
                 )
                 return await self._read_queue(reading, span, count, backward=backward)
 
-            return await _step(spans, each, read, lambda message: message.record, backward=backward)
+            return await _step(
+                spans, each, read, lambda message: message.record, backward=backward, in_order=in_order
+            )
 
         return await in_turn(STATES if state is None else (state,), after, scan)
 
@@ -346,6 +357,7 @@ async def _step(
     record_of: Callable[[T], Stored],
     *,
     backward: bool,
+    in_order: bool,
 ) -> Scan[T]:
     """Read a piece of each partition, some at a time, and merge them."""
     if each < 1:
@@ -364,12 +376,12 @@ async def _step(
         raise failed.exceptions[0] from None
     pieces = {key: task.result() for key, task in zip(spans, reads, strict=True)}
     wanted = sum(len(items) for items, _ in pieces.values()) // 2
-    step, key = merged(spans, pieces, record_of, backward=backward)
+    step, key = merged(spans, pieces, record_of, backward=backward, in_order=in_order)
     # What the step leaves out is read again. So if one busy partition cuts it short, read more of that one.
     for _ in range(REFILLS_MAX):
         if key is None or len(step.items) >= wanted or len(items := pieces[key][0]) >= each:
             break
         more, left = await read(key, pieces[key][1], min(each - len(items), wanted))
         pieces[key] = more + items if backward else items + more, left
-        step, key = merged(spans, pieces, record_of, backward=backward)
+        step, key = merged(spans, pieces, record_of, backward=backward, in_order=in_order)
     return step

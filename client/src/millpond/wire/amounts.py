@@ -19,6 +19,15 @@ _TIME_NAMES: Final = {
     "second": 1000,
     "millisecond": 1,
 }
+_SPELLED_OUT: Final = {
+    "week": "w",
+    "day": "d",
+    "hour": "h",
+    "minute": "m",
+    "min": "m",
+    "second": "s",
+    "byte": "B",
+}
 _LARGE_SIZES: Final = {"TiB": 1 << 40, "TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6}
 SIZES: Final[Units] = {**_LARGE_SIZES, "KiB": 1 << 10, "kB": 1000, "KB": 1000, "B": 1}
 _NUMBER: Final = r"(?:[0-9][0-9_]{0,25}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})(?:e[+-]?[0-9]{1,2})?"
@@ -28,7 +37,8 @@ _PART: Final = re.compile(rf"({_NUMBER}) ?([A-Za-z]+) ?")
 def amount_in(text: str, units: Units, unit: str, what: str = "") -> Decimal:
     """Return a duration or a size in `unit`, which is also the unit of a bare number. Raises ValueError."""
     full = f"{text}{unit}" if re.fullmatch(_NUMBER, text) else text
-    parts = _PART.findall(full.replace("_", "")) if len(full) < 100 else []
+    found = _PART.findall(full.replace("_", "")) if len(full) < 100 else []
+    parts = [(number, _SPELLED_OUT.get(each.removesuffix("s"), each)) for number, each in found]
     if not parts or _PART.sub("", full) or any(each not in units for _, each in parts):
         kind, like = ("time", "500ms, 30s, 1h30m or 7d") if units is TIMES else ("size", "64kB, 10MB or 1GiB")
         raise ValueError(f"{text!r:.100} is not a valid {what or kind}; write it like {like}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Iterator
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -76,6 +77,8 @@ class _Place(NamedTuple):
     is_backward: bool = False
     total: int = 0
     """The number of offsets that the whole search covers."""
+    skipped_ms: int = 0
+    """When the search first skipped an offline partition, or 0."""
 
 
 def _encode_place(place: _Place, topic: TopicView) -> str:
@@ -123,15 +126,18 @@ def _offline(client: Client, call: HttpCall) -> set[TopicPartition]:
     return {
         TopicPartition(name, each.partition)
         for name in with_priorities(call.path.topic, topics)
-        if call.query.partial and call.query.partition is None and name in topics
+        if call.query.partial and name in topics
         for each in topics[name].partitions
         if each.leader is None
+        if call.query.partition is None or (name, each.partition) == (call.path.topic, call.query.partition)
     }
 
 
 async def _offsets(client: Client, call: HttpCall, at: int | Literal["beginning", "end"]) -> dict[int, int]:
     asked = {call.path.topic: None if call.query.partition is None else [call.query.partition]}
     if offline := _offline(client, call):
+        if call.query.partition is not None:
+            return {}
         topics = view_of(client).topics
         asked = {
             name: [it.partition for it in topics[name].partitions if (name, it.partition) not in offline]
@@ -153,8 +159,8 @@ async def _first_place(client: Client, call: HttpCall) -> _Place:
     ends = await _offsets(client, call, "end")
     if wanted.start == "end":
         return _Place(ends)
-    time = milliseconds_of(wanted.timestamp, "timestamp")
-    starts = await _offsets(client, call, "beginning" if time is None else time)
+    since = milliseconds_of(wanted.timestamp, "timestamp")
+    starts = await _offsets(client, call, "beginning" if since is None else since)
     spans = {
         number: (max(starts[number], wanted.offset or 0), end)
         for number, end in ends.items()
@@ -164,20 +170,25 @@ async def _first_place(client: Client, call: HttpCall) -> _Place:
     return _Place(ends, spans, wanted.start == "newest" or not given, _count(spans))
 
 
-async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int]) -> _Place:
-    """Return the place that covers what was written after the offsets `before`. If nothing was, wait for up
-    to the request's `wait`.
+async def _later_place(gateway: Gateway, call: HttpCall, tail: _Place) -> _Place:
+    """Return the place that covers what was written after `tail`. If nothing was, wait for up to the
+    request's `wait`.
     """
     client = await gateway.cluster.client()
+    before = tail.ends
     loop = asyncio.get_running_loop()
     until = loop.time() + call.query.wait
     while (ends := before | await _offsets(client, call, "end")) == before and loop.time() < until:
         if gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
             break
         await asyncio.sleep(POLL_SECONDS)
+    if tail.skipped_ms and ends.keys() - before.keys():  # a skipped partition is back, with its old records
+        before = await _offsets(client, call, tail.skipped_ms) | before
     # If a partition ends before our offset, its topic was recreated. It is then read from the start.
     spans = {number: (at if (at := before.get(number, 0)) <= end else 0, end) for number, end in ends.items()}
-    return _Place(ends, spans, total=_count(spans))
+    return _Place(
+        ends, spans, total=_count(spans), skipped_ms=tail.skipped_ms if _offline(client, call) else 0
+    )
 
 
 def _is_header(wanted: str, name: str, value: bytes) -> bool:
@@ -215,7 +226,7 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
     async def scan(cursor: Cursor | None, each: int) -> Scan[AnyRecord]:
         if cursor is None:
             return Scan([], lambda _: None)
-        return await client.admin.scan_records(cursor, backward=place.is_backward, each=each)
+        return await client.admin.scan_records(cursor, backward=place.is_backward, in_order=True, each=each)
 
     async def rows_of(records: list[AnyRecord]) -> Iterator[Message | None]:
         decoded = await converter.to_json([record.value for record in records])
@@ -231,7 +242,7 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
             await _first_place(client, call) if wanted.after is None else _decode_place(wanted.after, view)
         )
         if is_live := place.left is None:
-            place = await _later_place(gateway, call, place.ends)
+            place = await _later_place(gateway, call, place)
         names = with_priorities(topic, view_of(client).topics)
         by_step = {stream_number(topic, TopicPartition(name, 0)) // PRIORITY_STEP: name for name in names}
         spans = {
@@ -240,6 +251,8 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
             if (name := by_step.get(number // PRIORITY_STEP)) is not None
         }
         offline = _offline(client, call)
+        if offline and not place.skipped_ms:
+            place = place._replace(skipped_ms=round(1000 * time.time()))
         walk = Walk(scan, cursor_of({key: span for key, span in spans.items() if key not in offline}))
         messages = await walk.page(wanted.limit, rows_of)
     unread = walk.cursor.spans if walk.cursor is not None and walk.cursor.spans else {}
@@ -250,13 +263,14 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
     }
     # A live search that stopped early continues its tail at the first offsets that it has not read.
     tail = place.ends | {number: start for number, (start, _) in left.items() if is_live}
+    tail |= {stream_number(topic, key): spans[key][0] for key in offline & spans.keys() if is_live}
     return Browsed(
         messages=messages,
         scanned=place.total - _count(left),
         total=place.total,
-        tail=_encode_place(_Place(tail), view),
+        tail=_encode_place(_Place(tail, skipped_ms=place.skipped_ms), view),
         next=_encode_place(place._replace(left=left), view) if left else None,
-        complete=not offline,
+        complete=not place.skipped_ms,
     )
 
 

@@ -75,6 +75,7 @@ class Replica(msgspec.Struct, kw_only=True):
 
     broker: int
     in_sync: bool
+    eligible: Annotated[bool, msgspec.Meta(description="Out of sync, but it has all committed records.")]
     lag: int | None
 
 
@@ -187,7 +188,8 @@ def _partition_state(partition: PartitionView, log: OffsetAnswer | None) -> Part
         leader=partition.leader,
         high_watermark=None if log is None else log.high_watermark,
         replicas=[
-            Replica(broker=it, in_sync=it in partition.isr, lag=lag_of(it)) for it in partition.replicas
+            Replica(broker=it, in_sync=it in partition.isr, eligible=it in partition.elr, lag=lag_of(it))
+            for it in partition.replicas
         ],
     )
 

@@ -102,6 +102,7 @@ def walk_of(
     state: State | None,
     *,
     oldest_first: bool = False,
+    in_order: bool = False,
 ) -> Walk[QueueMessage]:
     """Return the scan that a request asks for. None as the `state` stands for all states."""
     since = milliseconds_of(wanted.since, "since")
@@ -115,6 +116,7 @@ def walk_of(
             keys=keys,
             id=wanted.id,
             oldest_first=oldest_first,
+            in_order=in_order,
             after=cursor,
             each=each,
         ),
@@ -147,7 +149,7 @@ async def search_queue(gateway: Gateway, call: HttpCall) -> FoundMessages:
 
     with gateway.readers.count_reader():
         state = wanted.state or ("dead" if wanted.id is None else None)
-        walk = walk_of(*await resolve_queue(gateway, call), wanted, state)
+        walk = walk_of(*await resolve_queue(gateway, call), wanted, state, in_order=True)
         messages = await walk.page(wanted.limit if wanted.id is None else 1, rows_of)
     is_found = wanted.id is not None and messages
     return FoundMessages(messages=messages, scanned=walk.scanned, next=None if is_found else walk.next)

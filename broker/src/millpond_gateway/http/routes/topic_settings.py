@@ -74,7 +74,11 @@ async def _count_deleted(client: Client, name: str, key: str, value: str) -> int
     if key == "cleanup_policy":
         is_stricter = value not in ("delete", before[key]) and before[key] != "both"
     else:
-        is_limit = key in ("retention_ms", "retention_bytes") and value != "-1"
+        is_limit = (
+            key in ("retention_ms", "retention_bytes")
+            and value != "-1"
+            and before["cleanup_policy"] != "compact"
+        )
         is_stricter = is_limit and not 0 <= int(before[key]) <= int(value)
     if not is_stricter:
         return 0

@@ -88,14 +88,15 @@ def merged(
     record_of: Callable[[T], Record[Any, Any]],
     *,
     backward: bool,
+    in_order: bool,
 ) -> tuple[Scan[T], TopicPartition | None]:
     """Merge by time what was read of each partition. `before` has each partition's span before the read.
 
-    The step ends where a partition with offsets left runs out of items, since its next one may come before
-    all the others. So the order does not depend on the size of the steps. That partition is returned too.
+    With `in_order`, the step ends where a partition with offsets left runs out of items, since its next one
+    may come before all the others. That partition is returned too.
     """
     left = {key: span for key, (_, span) in pieces.items()}
-    unmerged = {key: len(pieces[key][0]) for key, (start, end) in left.items() if start < end}
+    unmerged = {key: len(pieces[key][0]) for key, (start, end) in left.items() if in_order and start < end}
     exhausted = next((key for key, count in unmerged.items() if not count), None)
     runs = (piece[::-1] if backward else piece for piece, _ in pieces.values())
     items = list(heapq.merge(*runs, key=lambda item: record_of(item).timestamp, reverse=backward))

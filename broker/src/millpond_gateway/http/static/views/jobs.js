@@ -103,7 +103,7 @@ export function Jobs({ app, tasks, queues }) {
   const which = [task && `for task ${task}`, queue && `in queue ${queue}`, failure && "with this failure", field && `with argument ${field}`, text && `that contain “${text}”`].filter(Boolean);
   const buttons = (job) => html`<span class="actions upright"><${RetryJobNow} app=${app} job=${job} small /><${JobActions} app=${app} job=${job} small /></span>`;
   const columns = [
-    { label: "Job", cell: (job) => html`<div class="cause"><a class="short" title=${job.task} href=${href(["tasks", app, job.id])}>${job.task}</a><code class="short">${job.id}</code></div>` },
+    { label: "Job", cell: (job) => html`<div class="cause key"><a class="wraps" href=${href(["tasks", app, job.id])}>${job.task}</a><code class="clamp">${job.id}</code></div>` },
     { label: "State", cell: (job) => html`<${State} state=${stateOf(job)} />` },
     { label: "Arguments", wide: true, cell: (job) => html`<div class="lines"><${Preview} value=${asJson(job.arguments)} /></div>` },
     { label: "Outcome", wide: true, cell: (job) => html`<div class="lines">${outcomeOf(job)}</div>` },

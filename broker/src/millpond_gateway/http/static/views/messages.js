@@ -22,6 +22,7 @@ const columnsOf = (topic) => [
 // The columns of a download. `of` finds the message in a row.
 export const messageFields = (of) => [
   { name: "time", of: (row) => new Date(of(row).timestamp) },
+  { name: "topic", of: (row) => of(row).topic },
   { name: "partition", number: true, of: (row) => of(row).partition },
   { name: "offset", number: true, of: (row) => of(row).offset },
   { name: "key", of: (row) => of(row).key },

@@ -6,7 +6,8 @@ function replicaOn(broker, { leader, replicas }) {
   const replica = replicas.find((each) => each.broker === broker);
   if (!replica) return null;
   if (broker === leader) return html`<span class="replica leader"><b>Leader</b></span>`;
-  const [style, label] = !replica.in_sync ? ["behind", "Out of sync"] : leader === null ? ["behind", "Last in sync"] : ["follower", "In sync"];
+  const [style, label] = leader === null && (replica.in_sync || replica.eligible) ? ["behind", "Last in sync"]
+    : replica.in_sync ? ["follower", "In sync"] : ["behind", "Out of sync"];
   return html`<span class="replica ${style}">${label} <span>lag ${replica.lag === null ? "unknown" : count(replica.lag)}</span></span>`;
 }
 

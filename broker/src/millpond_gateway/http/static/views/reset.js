@@ -48,7 +48,8 @@ export function Reset({ initial, close }) {
   const found = useData(url`/v1/groups/${initial.group}`, { partial: true }, { isLive: true }).data ?? initial;
   const topics = [...new Set(found.offsets.map((each) => each.topic))];
   const [form, setForm] = useState({ topic: topics[0], partition: "", target: "beginning", amount: "" });
-  const [path, body, isInUse] = [url`/v1/groups/${found.group}/offsets`, bodyOf(form), found.members.length > 0];
+  const offline = form.partition === "" && found.offline?.find((each) => each.topic === form.topic);
+  const [path, body, isInUse] = [url`/v1/groups/${found.group}/offsets`, offline ? null : bodyOf(form), found.members.length > 0];
   const asked = JSON.stringify(body);
   const { data, error } = useLoad(async (signal) => (
     body ? { asked, ...(await api("POST", path, { body: { ...body, dry_run: true }, signal })) } : {}
@@ -63,6 +64,7 @@ export function Reset({ initial, close }) {
     <${Field} label="Partition" options=${[["", "All"], ...partitions]} ...${bound("partition")} />
     <${Field} label="Move to" options=${TARGETS} ...${bound("target", { amount: "" })} />
     ${INPUTS[form.target] && html`<${Field} key=${form.target} required ...${INPUTS[form.target]} ...${bound("amount")} />`}
+    ${offline && html`<${Notice} tone="bad">${nameOf(offline)} is offline. Choose another partition, or start its broker.<//>`}
     ${error && html`<${Notice} tone="bad">${error.message}<//>`}
     ${changes && html`<${Changes} changes=${changes} isEstimate=${found.offsets.some((each) => each.topic === form.topic && each.is_estimate)} />`}
   <//>`;

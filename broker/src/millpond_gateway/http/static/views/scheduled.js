@@ -40,7 +40,7 @@ function Cancel({ row }) {
   const confirm = {
     title: `Cancel 1 ${noun}?`,
     body: html`<p class="reason">${row.id}</p>
-      <${Facts} items=${[["Key", html`<${Preview} value=${row.key} />`], ["Value", html`<${ValueCell} row=${row} />`]]} />
+      <${Facts} items=${[["Due", html`<${Time} at=${row.at} exact />`], ["Key", html`<${Preview} value=${row.key} />`], ["Value", html`<${ValueCell} row=${row} />`]]} />
       <p>${row.cron ? "This schedule will no longer publish" : "This message will not be published"} to ${row.topic}. This cannot be undone.</p>`,
     label: `Cancel 1 ${noun}`,
   };
@@ -48,14 +48,17 @@ function Cancel({ row }) {
     run=${() => api("DELETE", pathOf(row))} done=${`The ${noun} was cancelled.`} />`;
 }
 
-const repeatsOf = ({ cron, timezone }) => (cron ? html`<code>${cron}</code> ${!cron.startsWith("@every") && html`<span class="quiet">${timezone}</span>`}` : "once");
+const repeatsOf = ({ cron, timezone }) => (cron ? html`<div class="cause"><code>${cron}</code> ${!cron.startsWith("@every") && html`<span class="quiet">${timezone}</span>`}</div>` : "once");
 
 const COLUMNS = [
   { label: "Next delivery", cell: (row) => html`<${Time} at=${row.at} /> ${row.reason && html`<${Badge} tone="bad">blocked<//>`}` },
-  { label: "ID", cell: (row) => html`<div class="key clamp" title=${row.id}>${row.id}</div>` },
+  {
+    label: "Destination and ID",
+    cell: ({ app, topic, id }) => html`
+      <div class="cause key"><a class="clamp" href=${href(app ? ["tasks", app] : ["topics", topic])}>${app ? `App ${app}` : topic}</a><code class="clamp">${id}</code></div>`,
+  },
   { label: "Key", cell: (row) => html`<div class="key"><${Preview} value=${row.key} /></div>` },
   { label: "Value", wide: true, cell: (row) => html`<${ValueCell} row=${row} />` },
-  { label: "Destination", cell: ({ app, topic }) => html`<a class="short" href=${href(app ? ["tasks", app] : ["topics", topic])}>${app ? `App ${app}` : topic}</a>` },
   { label: "Schedule", cell: repeatsOf },
   { label: "", cell: (row) => html`<${Cancel} row=${row} />` },
 ];

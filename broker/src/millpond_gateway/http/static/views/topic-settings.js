@@ -24,6 +24,7 @@ function Change({ topic, setting, close }) {
   const parsed = useParsed(name, text, topic.name);
   const isRemoved = text === "" && setting.default === undefined;
   const body = isRemoved || parsed.value === setting.default ? { unset: [name] } : { config: { [name]: parsed.value } };
+  const typedDefault = name.includes("_ms") && setting.default !== "-1" ? `${setting.default}ms` : setting.default;
   const mayDelete = parsed.isValid && parsed.deletes !== 0;
   const shown = (value) => inWords(name, value) || value;
   const hint = `Currently ${shown(setting.value)}.${setting.default === undefined ? "" : ` The default is ${shown(setting.default)}.`}`;
@@ -33,6 +34,7 @@ function Change({ topic, setting, close }) {
       <p class="quiet">${withCode(setting.description)}</p>
       <${Field} label="Value" value=${text} options=${choices.length > 0 && choices.map((each) => [each, each])} onInput=${(event) => setText(event.target.value)}
         placeholder=${isAmount ? `such as ${name.includes("_ms") ? "30d or 12h" : "500MB or 2GiB"}` : null} hint=${hint} />
+      ${isAmount && setting.isSet && html`<div><button type="button" class="small" onClick=${() => setText(typedDefault)}>Use the default</button></div>`}
       ${(isAmount || !parsed.isValid) && parsed.hint && html`<${Notice} tone=${parsed.isValid ? "info" : "bad"}>${parsed.isValid && "New value: "}${parsed.hint}<//>`}
       ${mayDelete && html`<${Notice} tone="warn">${parsed.deletes ? `Up to ${plural(parsed.deletes, "message")}` : "Messages that it does not retain"} will be permanently deleted.<//>`}
     <//>`;
