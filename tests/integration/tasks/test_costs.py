@@ -239,6 +239,18 @@ def test_pages_have_each_job_once_whatever_the_clocks_of_callers_say(real, decod
     assert [set(listed[at : at + 45]) for at in range(0, len(listed), 45)] == [last, right, ahead, behind]
 
 
+def test_a_listing_has_all_jobs_of_priorities_that_are_longer_than_a_page(real, monkeypatch):
+    monkeypatch.setattr("millpond.tasks.backends.cluster.PAGE_MESSAGES", 10)
+
+    @real.app.task
+    def mail(number: int) -> None: ...
+
+    enqueued = set()
+    for priority in ("high", "normal", "high"):
+        enqueued |= {job.id for job in mail.using(priority=priority).enqueue_many(numbers(60)).jobs}
+    assert {info.id for info in real.app.jobs(limit=1000)} == enqueued
+
+
 def test_a_list_finds_the_few_jobs_that_wait_among_finished_ones(real, decoded):
     @real.app.task(retries=[3600])
     async def mail(number: int) -> None:
