@@ -253,8 +253,9 @@ def moved_clocks(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.M
 
 @pytest.fixture(autouse=True)
 def _without_handlers_of_commands() -> Generator[None, None, None]:
-    """A command that a test runs in this process adds log handlers, which would print in later tests."""
+    """A command that a test runs in this process adds log handlers and sets a level, for later tests too."""
     yield
+    logging.getLogger("millpond").setLevel(logging.NOTSET)
     for logger in (logging.root, logging.getLogger("millpond")):
         for handler in list(logger.handlers):
             if type(handler).__module__ == "millpond.cli.session":

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import struct
+from contextlib import closing, suppress
 
 import pytest
 
@@ -50,6 +51,8 @@ async def test_a_server_that_is_not_a_broker_is_named(response, reason):
             writer.transport.abort()
         else:
             writer.write(response)
+            with closing(writer), suppress(OSError):  # gRPC may reconnect just as the test ends
+                await reader.read()
 
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         try:

@@ -126,7 +126,8 @@ async def test_a_message_of_another_priority_enters_the_topic_for_it(client: Cli
         for priority in ("low", "normal"):
             await producer.schedule(target, priority.encode(), delay=0, priority=priority)
     assert [record.value for record in await values(client, f"{target}.low", 1)] == [b"low"]
-    assert [record.value for record in await values(client, target, 1)] == [b"normal"]
+    topics = {record.value: record.topic for record in await values(client, target, 2)}
+    assert topics == {b"low": f"{target}.low", b"normal": target}
 
 
 async def test_a_list_is_of_the_partitions_that_it_names_or_is_refused(client: Client, target: str):
