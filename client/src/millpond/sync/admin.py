@@ -536,6 +536,7 @@ class Admin:
         after: The cursor to continue from. Create the first with `millpond.admin.scans.cursor_of`, from
             the offset ranges to read, and get later ones from `Scan.rest`.
         backward: Read the newest records first.
+        in_order: Keep the order of time across pages too. Pages may then be shorter, and a scan slower.
         each: Maximum records per partition in one page.
         timeout: Seconds to wait. `None` uses the client's timeout.
 
@@ -559,6 +560,7 @@ class Admin:
             `emails.dlq-0-3`, narrows the scan to that record.
         keys: Only messages with one of these keys.
         oldest_first: Return dead letters oldest first too, so that a redrive by pages keeps their order.
+        in_order: Keep the order of time across pages too. Pages may then be shorter, and a scan slower.
         after: The cursor from the previous page's `Scan.rest`. `None` starts a new scan.
         each: Maximum messages per partition in one page.
         timeout: Seconds to wait. `None` uses the client's timeout.
