@@ -244,6 +244,16 @@ def clock() -> FakeClock:
 
 
 @pytest.fixture
+def deep_recursion() -> Generator[None, None, None]:
+    """For a test that reaches the recursion limit. If the collector ran there, the finalizers of earlier
+    tests' objects would fail.
+    """
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
 def moved_clocks(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> MovedClocks:
     """The clocks of the Python processes that the test starts from now on."""
     clocks = MovedClocks(tmp_path_factory.mktemp("clocks"))

@@ -403,6 +403,7 @@ def test_an_invalid_list_of_voters_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("data", [b"[broker", b"\xff\xfd", b"x = ", b"[a]\n[a]", b"x = " + b"[" * 5000])
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_file_that_is_no_toml_is_refused_by_its_path(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(data)

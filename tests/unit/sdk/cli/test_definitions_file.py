@@ -53,6 +53,7 @@ from millpond.cli.definitions.reading import read
         pytest.param("[" * 1500, 1, "nested too deeply", id="deep"),
     ],
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_mistake_is_named_with_its_line(text: str, line: int, says: str) -> None:
     ((place, reason),) = read(text, {})[1]
     assert place.line == line
@@ -106,6 +107,7 @@ def test_any_text_is_read_as_it_was_written(note: str) -> None:
 @pytest.mark.parametrize(
     ("text", "says"), [("[" + "a," * 1000 + "]", "more than 1,000 keys"), ("[" * 500, "nested too deeply")]
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_file_with_too_much_is_refused_before_it_is_built(
     monkeypatch: pytest.MonkeyPatch, text: str, says: str, has_libyaml: bool
 ) -> None:

@@ -35,6 +35,7 @@ def test_a_logged_traceback_is_shown_as_its_last_line() -> None:
     "raw",
     [b"millpond broker: it failed", b"[]", b"7", b"{}", b'{"ts": 1}', b"[" * 100_000, b"", line(ts="now")],
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_lines_that_are_not_broker_logs_are_shown_unchanged(raw: bytes) -> None:
     level, text = readable(raw)
     assert level == ""

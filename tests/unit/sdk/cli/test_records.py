@@ -146,6 +146,7 @@ def test_a_value_is_all_that_a_json_line_needs() -> None:
         (b"[" * 100_000, "is not JSON that can be read"),
     ],
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_json_line_that_is_no_record_is_refused_with_what_is_wrong(line: bytes, wrong: str) -> None:
     with pytest.raises(ValueError, match=wrong):
         parse_json(line)

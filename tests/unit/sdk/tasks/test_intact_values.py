@@ -10,6 +10,7 @@ from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pydantic
+import pytest
 
 from millpond._serde.typed_json import TaskJson
 from millpond.errors import InvalidRecord
@@ -47,6 +48,7 @@ def outcomes(value: object, converter: TaskJson[Any]) -> list[object]:
     return found
 
 
+@pytest.mark.usefixtures("deep_recursion")
 def test_a_value_gets_the_same_json_and_shape_as_from_the_full_comparison(monkeypatch):
     leaves, with_shapes = [*LEAVES, *MORE_LEAVES * 3], 0
     for seed in range(8 * len(leaves)):

@@ -61,6 +61,7 @@ def test_notes_that_a_tool_has_copied_to_another_topic_say_nothing():
     + [f'{{"origins":[[1,[{end}]]],"copy":null,"epochs":[]}}' for end in ("-1", '"1"', "1.5")],
     ids=lambda text: text[:24],
 )
+@pytest.mark.usefixtures("deep_recursion")
 def test_damaged_notes_say_nothing(text):
     assert lineage_of(b"1", {"note.origin.0": text}) == Lineage()
 

@@ -57,6 +57,7 @@ def test_a_field_is_found_by_its_value_however_that_is_written(field, is_found):
 
 
 @pytest.mark.parametrize("value", [None, b"", b"\xff\xfe\xfd", b"a=1", b"7", b"[" * 100_000])
+@pytest.mark.usefixtures("deep_recursion")
 def test_what_is_no_json_object_has_no_field(value):
     assert not has_field("a", value)
 
