@@ -49,6 +49,8 @@ def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
 
 def _normalized(value: Any) -> Any:
     """Return a value without its fields that have their defaults, and with its sets and dicts sorted."""
+    if value is None or type(value) in (str, int, float, bool):
+        return value
     if is_model(type(value)):
         defaults = {name: field.default for name, field in fields_of(type(value)).items()}
         if is_base_model(value):
