@@ -92,7 +92,7 @@ export function Cluster({ result, load: { loadOf, silent }, outages }) {
           { label: "Brokers running", value: current ? `${running} of ${brokers.length}` : "unknown", tone: current && running === brokers.length ? "" : "bad", href: href(["brokers"]) },
           { label: "Controller", value: controller ? `Broker ${controller}` : "unknown", tone: controller ? "" : "bad" },
           { label: "Partitions", value: count(partitions) },
-          { label: "Under-replicated", value: count(under_replicated), tone: under_replicated ? "warn" : "" },
+          { label: "Under-replicated", value: count(under_replicated), note: under_replicated > 0 && "including internal topics", tone: under_replicated ? "warn" : "" },
           { label: "Offline", value: count(offline), tone: offline ? "bad" : "" },
         ]} />
         ${tolerance && !result.error && html`<${Tolerance} tolerance=${tolerance} />`}
