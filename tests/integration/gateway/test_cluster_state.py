@@ -20,7 +20,7 @@ def test_partitions_are_paged_and_filtered(gateway):
             "partition": 11,
             "leader": 1,
             "high_watermark": 3,
-            "replicas": [{"broker": 1, "in_sync": True, "lag": 0}],
+            "replicas": [{"broker": 1, "in_sync": True, "eligible": False, "lag": 0}],
         }
     ]
     assert [it["partition"] for it in gateway.ok("GET", f"{path}?search=0")["partitions"]] == [0, 10]
