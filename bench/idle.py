@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -42,8 +43,10 @@ def echo(number: int) -> int:
 def processor_seconds(pid: int) -> float:
     """Return what a process and its children have used so far. Threads that have ended count too."""
     clock = ~pid << 3 | 2  # Linux's clock_getcpuclockid
-    threads = Path(f"/proc/{pid}/task").iterdir()
-    children = [int(child) for thread in threads for child in (thread / "children").read_text().split()]
+    children: list[int] = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
+            children += map(int, (thread / "children").read_text().split())
     return time.clock_gettime(clock) + sum(map(processor_seconds, children))
 
 
