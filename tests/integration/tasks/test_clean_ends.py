@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 
 import pytest
-from msgspec.structs import replace
 
 from millpond._jobs.history import digest_of, run_of
+from millpond._jobs.owner import running
+from millpond._jobs.owner.records import with_owned
 from millpond.tasks import App, Deadlock, JobCancelled, Snooze, current
-from millpond.tasks._rules.attempts import Attempts
 from tests.support.waiting import WAIT_SECONDS as WAIT
 
 
@@ -90,16 +90,15 @@ def test_an_interrupted_step_keeps_its_id_through_declared_renames(releases, exp
 
 
 @pytest.mark.usefixtures("millpond_tasks")
-def test_a_step_that_the_previous_release_began_under_its_new_name_keeps_its_id(monkeypatch):
-    delivery_of = Attempts.delivery_of
-    with monkeypatch.context() as previous:
-        previous.setattr(
-            Attempts,
-            "delivery_of",
-            lambda *args, **more: replace(delivery_of(*args, **more), notes_renames=False),
-        )
-        # That release stores nothing for a declaration.
-        assert ids_through([("", "b"), ("a", "b")], lambda _: previous.undo()) == "bb"
+def test_a_step_that_a_record_without_noted_renames_has_begun_keeps_its_id(monkeypatch):
+    """Before feature level 28, nothing was stored for a declaration, so the step had its new name."""
+
+    def as_stored_then(status, **fields):
+        return with_owned(status, **fields | {"notes_renames": False})
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr(running, "with_owned", as_stored_then)
+        assert ids_through([("", "b"), ("a", "b")], lambda _: earlier.undo()) == "bb"
 
 
 # --- cycles of results ----------------------------------------------------------------------------------

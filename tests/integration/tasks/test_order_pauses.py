@@ -13,10 +13,7 @@ from millpond._jobs.owner import pausing
 from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond.tasks import App, Fail, JobFailed, PausedOrder, current
-from millpond.tasks.backends.cluster import ClusterPort
 from millpond.testing import LocalCluster
-from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
-from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from tests.integration.mirror.pair import Pair
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS as WAIT
@@ -236,21 +233,6 @@ async def test_pauses_survive_a_failover_a_backup_and_a_standby(tmp_path):
                     assert booked == [1, 2]
                     await app.aresume(order="bob")
                     await app.job(ids[2]).aresult(WAIT)
-
-
-def test_pauses_wait_for_their_feature_level(name, monkeypatch):
-    monkeypatch.setenv(HOLD_VARIABLE, str(ORDER_PAUSES_LEVEL - 1))
-    with LocalCluster(1) as cluster, closing(App(name, bootstrap=cluster.bootstrap, timeout=WAIT)) as app:
-        book, _, _ = ledger(app, on_failed="pause")
-        with pytest.raises(InvalidConfig), working(app):
-            pass
-        assert (paused(app), app.resume(order="ann")) == ([], None)
-        for _ in ("the client rejects them", "the broker does"):
-            with pytest.raises(InvalidConfig):
-                app.pause(order="ann")
-            with pytest.raises(InvalidConfig):
-                book.enqueue("ann", 1)
-            monkeypatch.setattr(ClusterPort, "feature_level", lambda _: ORDER_PAUSES_LEVEL)
 
 
 def test_a_purge_or_redrive_is_rejected_only_if_it_would_break_an_order(millpond_cluster, name):

@@ -133,9 +133,6 @@ class Process:
     def now_ms(self):
         return self.world.clock.now_ms + self._skew_ms
 
-    def feature_level(self):
-        return self.world.port.feature_level()
-
     def skew_ms(self):
         return self._skew_ms
 

@@ -18,11 +18,9 @@ from millpond._jobs.owner.commands import (
     Finish,
     Later,
     Reading,
-    Refused,
-    check_level,
     decode_client_command,
 )
-from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond.wire.keys import KeyOutcome, KeyResult
 from millpond_broker.jobs.leader import PartitionJobs
 
@@ -55,9 +53,6 @@ def submit(
         read_only = jobs.keys.partition.options.read_only
         if read_only is not None and not isinstance(command, Reading):
             raise read_only.refusal()
-        check_level(command, jobs.lanes.feature_level())
-    except InvalidConfig as error:  # as an answer, since a client repeats a command that has failed
-        done(Refused.of(error))
     except MillpondError as error:
         done(error)
     except (ValueError, RecursionError) as error:

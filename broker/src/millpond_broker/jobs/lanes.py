@@ -24,7 +24,6 @@ from millpond._jobs.sizes import BESIDE_VALUE_BYTES
 from millpond._platform.background import Tasks
 from millpond.wire.companions import DEAD_LETTERS, Priority, companion, companion_id
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, QueueFull, UnknownTopic
-from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 from millpond.wire.records.batch import encode_batch
 from millpond.wire.records.record import Headers
 from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE
@@ -102,9 +101,6 @@ class Lanes:
     async def stop(self) -> None:
         await self._tasks.stop()
 
-    def feature_level(self) -> int:
-        return self._image().feature_level
-
     def name_of(self, lane: str) -> str:
         """Return the name of a lane's topic, which is also that of its group."""
         return f"{self._prefix}queue-{lane}"
@@ -129,7 +125,7 @@ class Lanes:
         """Whether a caller has to wait for its job's first message (rule J3)."""
         image = self._image()
         topic = image.topics.get(image.topic_ids.get(self.name_of(call.lane), b""))
-        if topic is None or image.feature_level < ONE_COMMIT_LEVEL:
+        if topic is None:
             return True
         if len(call.arguments) + len(call.shape) + BESIDE_VALUE_BYTES > topic.config.record_bytes_max:
             return True

@@ -18,7 +18,6 @@ from millpond._jobs.owner.commands import Counted, CountJobs, Flush, Sighting, d
 from millpond._jobs.selection import Selection
 from millpond.wire.companions import DEAD, DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
-from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
@@ -221,12 +220,7 @@ class JobOwners:
         image = self._metadata.image
         state = image.topics.get(image.topic_ids.get(name, b""))
         has_owners = state is not None and _STATE_TOPIC.fullmatch(name) and state.config.key_index == "true"
-        if (
-            state is not None
-            and has_owners
-            and not state.config.restoring
-            and image.feature_level >= ONE_COMMIT_LEVEL
-        ):
+        if state is not None and has_owners and not state.config.restoring:
             for number in range(len(state.partitions)):
                 await self._ask(Decide(state.topic_id, number, [encode_json(Flush("any"))]))
 

@@ -86,8 +86,8 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     """The job's `Page.wakes` when the pass decided to wait. If the owner has counted more by the time that it
     gets this pause, the pass has missed something, and the job goes on at once.
     """
-    writer: str
-    """Always empty. Processes of feature level 27 cannot decode a pause without the field."""
+    writer: str | None = None
+    """Nothing reads it. Always pass "": processes of feature level 28 cannot decode a pause without it."""
     channels: tuple[str, ...] = ()
     """A message on one of these channels wakes the job."""
     has_threads: bool = False

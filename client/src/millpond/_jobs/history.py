@@ -173,15 +173,6 @@ class Entry(Struct, frozen=True, omit_defaults=True):
 decode_chunk: Final = json.Decoder(list[Entry]).decode
 
 
-def with_changes(entry: Entry, changes: Raw) -> Entry:
-    """Return an entry with what its function has changed. The shape is put in a list, which a worker of
-    feature level 27 cannot read. It then leaves the job to another release, and does not miss the changes.
-    """
-    if changes == NULL:
-        return entry
-    return replace(entry, changes=changes, shape=Raw(encode([entry.shape])))
-
-
 def final_of(held: Entry) -> Entry:
     """Return a held failure as an outcome."""
     return replace(held, state="failed", value=NULL, shape=NULL, has_result=False)
@@ -301,7 +292,8 @@ class JobHistory:
         """Apply an entry, if it counts."""
         if not self.takes(entry):
             return
-        if entry.changes != NULL and (shape := bytes(entry.shape)).startswith(b"["):  # see `with_changes`
+        # Feature level 28 has stored the shape of an entry with changes inside a list.
+        if entry.changes != NULL and (shape := bytes(entry.shape)).startswith(b"["):
             entry = replace(entry, shape=Raw(shape[1:-1]))
         name = entry.name
         match entry.state:

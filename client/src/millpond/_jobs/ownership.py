@@ -67,7 +67,7 @@ class Request(Struct, frozen=True, omit_defaults=True):
     trace: tuple[str, str] | None = None
     """The values of the headers `traceparent` and `tracestate`."""
     baggage: str = ""
-    """The value of the header `baggage`. It is a field of its own, since older versions take only a pair."""
+    """The value of the header `baggage`. It is a separate field, since `trace` is stored as a pair."""
     watcher: Watcher | None = None
     """The job that is to be told of this job's end."""
     after: tuple[str, str] | None = None
@@ -188,7 +188,7 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     is_graceful: bool = False
     """Whether a worker has begun the job, and its task has `graceful_cancel` (rule J13)."""
     notes_renames: bool = False
-    """Whether the latest worker that has run steps of the job keeps rule J25."""
+    """Whether a pass has run steps under rule J25. Records from before feature level 28 lack it."""
     undoing: Literal["", "asked", "resumed"] = ""
     """How far a graceful cancellation has got. The job is `asked` to undo its steps while a pass may still
     run. It is `resumed` once it has got a message for that purpose.

@@ -477,7 +477,7 @@ class JobCalls:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Raises:
-            InvalidConfig: `order` is not a string, or not all brokers have been upgraded.
+            InvalidConfig: `order` is not a string.
         """
         await pause_order(self._jobs.port, order)
 
@@ -554,7 +554,7 @@ class JobCalls:
         Raises:
             ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
                 broker is down.
-            InvalidConfig: Neither `ids` nor `field` is given, or not all brokers have been upgraded.
+            InvalidConfig: Neither `ids` nor `field` is given.
             InvalidRequest: The app is in a directory or in memory.
             UnknownTopic: The app has never used the cluster.
         """

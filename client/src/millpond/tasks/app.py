@@ -628,7 +628,7 @@ class App:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Raises:
-            InvalidConfig: `order` is not a string, or not all brokers have been upgraded.
+            InvalidConfig: `order` is not a string.
         """
         self.session.call(lambda jobs: pause_order(jobs.port, order), repeats=True)
 
@@ -642,7 +642,7 @@ class App:
             order: The filled-in template, such as `"acme"` for `order="{customer}"`.
 
         Raises:
-            InvalidConfig: `order` is not a string, or not all brokers have been upgraded.
+            InvalidConfig: `order` is not a string.
         """
         await self.session.acall(lambda jobs: pause_order(jobs.port, order), repeats=True)
 
@@ -709,7 +709,7 @@ class App:
         Raises:
             ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
                 broker is down.
-            InvalidConfig: Neither `ids` nor `field` is given, or not all brokers have been upgraded.
+            InvalidConfig: Neither `ids` nor `field` is given.
             InvalidRequest: The app is in a directory or in memory.
             UnknownTopic: The app has never used the cluster.
         """
@@ -746,7 +746,7 @@ class App:
         Raises:
             ErasureIncomplete: Some of the data remains, as when no worker undoes a job's steps in time, or a
                 broker is down.
-            InvalidConfig: Neither `ids` nor `field` is given, or not all brokers have been upgraded.
+            InvalidConfig: Neither `ids` nor `field` is given.
             InvalidRequest: The app is in a directory or in memory.
             UnknownTopic: The app has never used the cluster.
         """

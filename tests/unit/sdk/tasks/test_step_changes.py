@@ -19,7 +19,8 @@ import msgspec
 import pydantic
 import pytest
 
-from millpond._jobs.history import Entry, with_changes
+from millpond._jobs.call import NULL, TaskCall
+from millpond._jobs.history import Entry, JobHistory
 from millpond._jobs.owner.commands import Store
 from millpond.tasks import App, JobFailed, current
 from millpond.tasks._rules import passes
@@ -618,7 +619,7 @@ def test_half_of_a_clients_renewal_is_not_restored(app):
     assert caught.value.type == "InvalidRecord"
 
 
-def test_the_previous_release_cannot_read_a_result_without_its_changes():
-    entry = with_changes(Entry("pay", "done", 0), msgspec.Raw(b"[]"))
-    with pytest.raises(msgspec.ValidationError):
-        decode_shape(entry.shape)
+def test_a_shape_that_feature_level_28_has_stored_inside_a_list_is_read():
+    history = JobHistory(TaskCall("job", "task", "default", NULL, 0, 0))
+    history.apply(Entry("pay", "done", 0, shape=msgspec.Raw(b'[{"type":"set"}]'), changes=msgspec.Raw(b"[]")))
+    assert decode_shape(history.steps["pay"].shape).type == "set"

@@ -23,8 +23,7 @@ from millpond._jobs.outcomes import ReportedOutcome
 from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
-from millpond.wire.errors import ERRORS, ErrorCode, InvalidConfig, MillpondError
-from millpond.wire.feature_levels import ERASURES_LEVEL, ONCE_UPGRADED, ORDER_PAUSES_LEVEL
+from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
 from millpond.wire.jobs import LINE
 
 CUT: Final = Raw(b'"cut"')
@@ -44,7 +43,7 @@ class Delivery(Struct, frozen=True, omit_defaults=True):
     is_graceful: bool = False
     """Whether a cancellation has to let the job undo its steps, once it has begun any (rule J13)."""
     notes_renames: bool = False
-    """Whether the worker keeps rule J25. One of feature level 27 does not."""
+    """Workers always set it, since an owner of feature level 28 otherwise ignores rule J25 for the job."""
 
     @property
     def rank(self) -> Rank:
@@ -308,10 +307,6 @@ class Begin(_Command, frozen=True):
     may_have_run: bool = False
     stores_start: bool = False
     """Whether to store the start even if the job is plain. A job without retries needs that (rule Q6)."""
-    starts_stored_since_ms: int | None = None
-    """Workers send 0 with a later attempt of such a job, because an owner of feature level 27 would otherwise
-    count the attempts that never began.
-    """
     order: str = ""
     """The order value of a job whose caller did not know that its task has one (rule J21)."""
     lane: str = ""
@@ -373,8 +368,6 @@ class Continue(_Command, frozen=True):
     """How many signals the pass knew of. If the job has more, it gets another pass instead."""
     is_graceful: bool = False
     """Whether the successor's task has `graceful_cancel`. The job has begun, so that holds at once."""
-    knows_order: bool = False
-    """Workers always set it, because an owner of feature level 27 would otherwise keep the job's `order`."""
 
 
 class Finish(_Command, frozen=True):
@@ -523,24 +516,6 @@ OfClient: TypeAlias = Reading | OfCaller | Erasing | OfWorker | Import | Wake
 Command: TypeAlias = (
     OfClient | Take | Free | Offer | OpenClaim | Watch | MemberEnded | Join | Leave | Reclaim | Turn
 )
-
-
-def check_level(command: Command, level: int) -> None:
-    """Raise InvalidConfig if an owner of this feature level would not understand all of a command."""
-    if level < ERASURES_LEVEL and isinstance(command, Erasing):
-        raise needs_upgrade("erase")
-    if level >= ORDER_PAUSES_LEVEL:
-        return
-    if isinstance(command, SetPaused | Skip | ListPaused):
-        raise needs_upgrade("pause")
-    parts = (command, getattr(command, "call", None), getattr(command, "successor", None))
-    if any(getattr(part, "pause_label", None) is not None for part in parts):
-        raise needs_upgrade("on_failed")
-
-
-def needs_upgrade(key: str) -> InvalidConfig:
-    """Return the error for an option that the cluster's feature level does not have."""
-    return InvalidConfig(key=key, reason=f"is available {ONCE_UPGRADED}")
 
 
 # --- answers --------------------------------------------------------------------------------------------

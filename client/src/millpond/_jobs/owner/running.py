@@ -160,8 +160,8 @@ def _with_steps_of(status: Status, delivery: Delivery) -> Status:
     status = _with_steps(status, delivery.trace, delivery.baggage)
     if status.call.expires_ms is not None:
         status = replace(status, call=replace(status.call, expires_ms=None))
-    if delivery.notes_renames != owned_of(status).notes_renames:
-        status = with_owned(status, notes_renames=delivery.notes_renames)
+    if not status.notes_renames:
+        status = with_owned(status, notes_renames=True)
     if delivery.is_graceful and not owned_of(status).is_graceful:
         return with_owned(status, is_graceful=True)
     return status
@@ -225,8 +225,6 @@ def _begin(change: Change, command: Begin) -> Answer:
     is_noted = status.owned is not None and status.owned.is_graceful == is_graceful
     if not is_noted and (is_graceful or not status.is_plain):
         status = with_owned(status, is_graceful=is_graceful)
-    if status.notes_renames and not delivery.notes_renames:
-        status = with_owned(status, notes_renames=False)
     stores_start = status.owned is not None or command.stores_start
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))

@@ -19,7 +19,6 @@ from millpond._jobs.selection import Selection
 from millpond._jobs.status import decode_status
 from millpond.admin.queue_contents._task_queues import Chosen, JobReader
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownTopic
-from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 from millpond.wire.jobs import JOB, LINE
 from millpond.wire.records.record import TopicPartition
 
@@ -62,9 +61,8 @@ async def check(
 async def _flush_messages(state: LazyTable[bytes, bytes]) -> None:
     """Wait until the queues have the jobs that were just accepted, so that a purge finds them (rule J3)."""
     commands = [Flush(placed("", partition)) for partition in range(STATE_PARTITIONS)]
-    if state._connection.view.feature_level >= ONE_COMMIT_LEVEL:  # noqa: SLF001 - it is not for programs
-        with suppress(Forbidden):
-            await state._ask([(it.key, encode(it)) for it in commands])  # noqa: SLF001 - as above
+    with suppress(Forbidden):
+        await state._ask([(it.key, encode(it)) for it in commands])  # noqa: SLF001 - it is not for programs
 
 
 async def _may_have_waiting_jobs(state: LazyTable[bytes, bytes]) -> bool:

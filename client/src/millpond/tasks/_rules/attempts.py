@@ -58,7 +58,6 @@ from millpond.tasks._unowned_format import claims, repair_messages
 from millpond.tasks._unowned_format.guards import Guards
 from millpond.tasks._unowned_format.members import count_legacy_members
 from millpond.wire.errors import InvalidRequest, LeaseLost, UnknownJob
-from millpond.wire.feature_levels import BUSY_LINES_LEVEL
 from millpond.wire.records.record import NO_HEADERS
 from millpond.wire.trace_context import TraceContext
 
@@ -282,12 +281,11 @@ class Attempts:
             if status is None or _is_open_and_plain(status):
                 return Admission(delivery, status)
 
-        since_ms = 0 if lacks_retries and lease.attempt > 1 else None
         to_send = delivery
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))
         asked_ms = port.now_ms()
-        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, order, lane, pause_label)
+        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, order, lane, pause_label)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
             page = TimedPage(answer.page, asked_ms, port.now_ms())
@@ -330,7 +328,7 @@ class Attempts:
         if next_run is not None:
             # The successor's arguments replace those of the job, and both together may not fit a command.
             delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}"), shape=NULL))
-            command = Continue(call.id, delivery, outcome=reported, knows_order=True, **next_run._asdict())
+            command = Continue(call.id, delivery, outcome=reported, **next_run._asdict())
         else:
             assert outcome.pause is not None, "the pass has ended in a wait"
             command = Suspend(call.id, delivery, outcome.pause, reported)
@@ -412,13 +410,12 @@ class Attempts:
         return put_of(status, 0, now_ms)
 
     async def _finish_by_owners(self, attempts: Sequence[Ended]) -> None:
-        has_early_messages = self._port.feature_level() >= BUSY_LINES_LEVEL
         commands = [
             Finish(
                 ended.call.id,
                 _delivery_to_send(ended.admission),
                 self._reported_outcome_of(ended),
-                ended.early_messages if has_early_messages else 0,
+                ended.early_messages,
             )
             for ended in attempts
         ]

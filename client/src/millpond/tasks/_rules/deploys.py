@@ -25,10 +25,6 @@ from millpond.wire.clocks import is_ahead
 
 DEPLOYS_KEY: Final = "deploys"
 """The key of `Deploys`."""
-RELEASE_PREFIX: Final = "s-"
-"""Begins the name of each release. Without it, workers of feature level 27 would take the release for one
-that stores no starts (rule Q6).
-"""
 GONE_MS: Final = 120_000
 """After this time without a word, a worker counts as dead."""
 BEAT_MS: Final = 20_000

@@ -59,7 +59,6 @@ from millpond.wire.errors import (
     UnknownJob,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import BUSY_LINES_LEVEL
 
 _GENERATED: Final = re.compile(r"[12][0-9a-f]{31}")
 """The ids that are made for jobs begin with the time in ns, whose first digit is one of these until 2079."""
@@ -222,7 +221,7 @@ class Jobs:
         previous one with its order value. A job that its owner cannot place behind that one is sent again,
         in a request with fewer jobs of each value (rule J21).
         """
-        jobs_max = TOGETHER if self.port.feature_level() >= BUSY_LINES_LEVEL else 1
+        jobs_max = TOGETHER
         answers: dict[int, Answer] = {}
         unanswered: dict[str | int, list[int]] = {}  # by order value; a job without one is alone
         for at, command in enumerate(commands):

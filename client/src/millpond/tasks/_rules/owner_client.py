@@ -12,36 +12,19 @@ from typing import Final
 from millpond._jobs.backend_types import Found
 from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.history import JobHistory
-from millpond._jobs.owner.commands import (
-    Answer,
-    Flush,
-    OfClient,
-    Page,
-    ReadSteps,
-    Refused,
-    check_level,
-    decode_answer,
-)
+from millpond._jobs.owner.commands import Answer, Flush, OfClient, Page, ReadSteps, Refused, decode_answer
 from millpond._jobs.status import JOB, Status, status_in
 from millpond.tasks._rules.port import Port
-from millpond.wire.feature_levels import ONE_COMMIT_LEVEL
 
 TOGETHER: Final = 1000
 """The most jobs in one request. Work on more jobs is split into several requests."""
-
-
-def _encoded(port: Port, command: OfClient) -> tuple[str, bytes]:
-    check_level(
-        command, port.feature_level()
-    )  # an older broker would ignore the fields that it does not know
-    return command.key, encode(command)
 
 
 async def ask_each(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
     """Return the answer to each command. A refusal is returned as `Refused`, and not raised."""
     if not commands:
         return []
-    encoded = [_encoded(port, command) for command in commands]
+    encoded = [(command.key, encode(command)) for command in commands]
     return [decode_answer(answer) for answer in await port.ask(encoded)]
 
 
@@ -56,7 +39,7 @@ async def ask_all(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
 
 async def ask(port: Port, command: OfClient) -> Answer:
     """Return the answer to a command, or raise its refusal."""
-    (encoded,) = await port.ask([_encoded(port, command)])
+    (encoded,) = await port.ask([(command.key, encode(command))])
     answer = decode_answer(encoded)
     if isinstance(answer, Refused):
         raise answer.error
@@ -65,8 +48,7 @@ async def ask(port: Port, command: OfClient) -> Answer:
 
 async def flush_messages(port: Port) -> None:
     """Wait until the queues have the jobs that were just accepted, so that a search finds them (rule J3)."""
-    if port.feature_level() >= ONE_COMMIT_LEVEL:
-        await ask_all(port, [Flush(owner) for owner in await port.owners()])
+    await ask_all(port, [Flush(owner) for owner in await port.owners()])
 
 
 async def read_status(port: Port, job: str) -> Status | None:

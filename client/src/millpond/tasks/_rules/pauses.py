@@ -12,7 +12,6 @@ from millpond.tasks._rules.owner_client import ask, read_status
 from millpond.tasks._rules.port import Port
 from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
 from millpond.wire.jobs import LINE
 
 
@@ -60,10 +59,7 @@ async def resume_order(port: Port, order: str) -> PausedOrder | None:
         line = await read_line(port, lent_line(name, line.job))
     for skip in () if is_requested else reversed(skips):
         await ask(port, skip)
-    if (
-        port.feature_level() >= ORDER_PAUSES_LEVEL
-    ):  # even if it is not paused, so that permissions are checked
-        await ask(port, SetPaused(name, None))
+    await ask(port, SetPaused(name, None))  # even if it is not paused, so that permissions are checked
     if not (is_requested or skips):
         return None
     return PausedOrder(order=order, failed_job=skips[0].job if skips else None, is_requested=is_requested)
@@ -74,7 +70,7 @@ async def paused_orders(port: Port, limit: int) -> list[PausedOrder]:
     if type(limit) is not int or limit < 1:
         raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit!r}")
     found: dict[str, PausedOrder] = {}
-    for owner in await port.owners() if port.feature_level() >= ORDER_PAUSES_LEVEL else ():
+    for owner in await port.owners():
         page = PausedLines(("",), has_more=True)
         while page.has_more and len(found) < limit:
             answer = await ask(port, ListPaused(owner, page.lines[-1]))

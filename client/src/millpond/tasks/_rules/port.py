@@ -71,9 +71,6 @@ class Port(Protocol):
     def skew_ms(self) -> int:
         """How far `now_ms` is known to be ahead of the backend's clock. Any thread may call it."""
 
-    def feature_level(self) -> int:
-        """The feature level that all owners of jobs have."""
-
     def new_id(self) -> str:
         """An id that was never used."""
 

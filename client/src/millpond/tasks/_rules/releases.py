@@ -15,13 +15,12 @@ from msgspec import Struct, json, structs
 from millpond._jobs.backend_types import Put, Stored
 from millpond._jobs.call import TaskCall, encode, lane_of
 from millpond._jobs.ids import GRACEFUL
-from millpond._jobs.owner.commands import Declare, needs_upgrade
+from millpond._jobs.owner.commands import Declare
 from millpond.tasks._rules.declared import TASKS_KEY
 from millpond.tasks._rules.deploys import (
     BEAT_MS,
     DEPLOYS_KEY,
     GONE_MS,
-    RELEASE_PREFIX,
     Deploys,
     first_name,
 )
@@ -31,7 +30,6 @@ from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts, upd
 from millpond.tasks._rules.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond.tasks._rules.ticks import MISSED_MS, key_of_ticks, make_up, repeat
 from millpond.wire.errors import Forbidden, MillpondError, UnknownTask
-from millpond.wire.feature_levels import ORDER_PAUSES_LEVEL
 
 DECLARE_INTERVAL_MS: Final = 5000
 """How often a worker calls `declare`."""
@@ -76,7 +74,7 @@ class Declarer:
         self._port = port
         self._on_skip = on_skip
         self._queues = None if queues is None else sorted(queues)
-        self._code = RELEASE_PREFIX + code
+        self._code = code
         self._release = ""
         self._worker = port.new_id()
         self._tasks = tasks
@@ -98,8 +96,6 @@ class Declarer:
         """Say that this worker lives, and bring the schedules that its release decides up to date."""
         port = self._port
         is_start = not self._has_declared
-        if port.feature_level() < ORDER_PAUSES_LEVEL and any(it.on_failed == "pause" for it in self._tasks):
-            raise needs_upgrade("on_failed")
         stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
         earlier = _decode_earlier(by_earlier.value or b"{}")
         if not self._release:

@@ -25,7 +25,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, encode
-from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of, with_changes
+from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._jobs.sizes import too_large
 from millpond._runner.variables import free_variables
 from millpond._serde.typed_json import Json
@@ -502,7 +502,8 @@ class StepCall:
 
     def _with_changes(self, entry: Entry) -> Entry:
         bytes_left = self.stepper.environment.value_bytes_max - len(entry.value) - len(entry.shape)
-        return with_changes(entry, self._changes.within(bytes_left))
+        changes = self._changes.within(bytes_left)
+        return entry if changes == NULL else replace(entry, changes=changes)
 
     def changed_result(self, entry: Entry) -> object:
         """Return the object that the function has changed and returned, or ABSENT."""

@@ -19,7 +19,6 @@ from millpond.tasks import session
 from millpond.tasks._rules.port import Port, QueueConditions, peeked_queue_conditions
 from millpond.wire.durations import RETRIES_MAX
 from millpond.wire.errors import VersionConflict
-from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE, TraceContext
 
 T = TypeVar("T")
@@ -89,9 +88,6 @@ class RealPort:
 
     def skew_ms(self) -> int:
         return 0
-
-    def feature_level(self) -> int:
-        return FEATURE_LEVEL
 
     def new_id(self) -> str:
         return session.new_id()

@@ -135,9 +135,6 @@ class ClusterPort(RealPort):
         skew_ms = 0 if cluster_ms is None else self.now_ms() - cluster_ms
         return skew_ms if abs(skew_ms) >= SKEW_MS_MIN else 0
 
-    def feature_level(self) -> int:
-        return self._connection.view.feature_level
-
     def trace(self) -> TraceContext | None:
         return current_trace()
 

@@ -31,7 +31,6 @@ from millpond.tasks._rules.port import (
 from millpond.tasks._rules.ticks import next_run
 from millpond.tasks.backends._memory_owner import MemoryOwner
 from millpond.wire.companions import PRIORITIES
-from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond.wire.trace_context import TraceContext
 
 T = TypeVar("T")
@@ -157,9 +156,6 @@ class MemoryPort:
 
     def skew_ms(self) -> int:
         return 0
-
-    def feature_level(self) -> int:
-        return FEATURE_LEVEL
 
     def new_id(self) -> str:
         return session.new_id()
