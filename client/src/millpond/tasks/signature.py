@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from msgspec import Raw, json
-from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, Parameter, encode
 from millpond._jobs.sizes import VALUE_BYTES_MAX
@@ -183,13 +182,12 @@ class Signature:
             data, shape, is_intact = sent_value(value, converter)
             if not is_intact:
                 self._check_fields(name, data)
-            if shape is None or shape.copy is None:
-                return self._normalized(name, value, data), None if isinstance(value, _SETS) else shape
+            keeps_type = shape is not None and (bool(shape.type) or shape.copy is not None)
+            if isinstance(value, _SETS):  # sorting it invalidates any other shape
+                return self._normalized(name, value, data), shape if keeps_type else None
+            return data if keeps_type else self._normalized(name, value, data), shape
         except (InvalidRecord, Unstorable, TypeError, RecursionError) as error:
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
-        if isinstance(value, _SETS):
-            data = self._normalized(name, value, data)
-        return data, replace(shape, is_untyped=True) if shape.is_repeated and name in self._untyped else shape
 
     def _normalized(self, name: str, value: object, data: bytes) -> bytes:
         """Return an argument's JSON as unique keys need it. Raises TypeError if bytes and a string, which are

@@ -22,7 +22,6 @@ from typing_extensions import TypedDict
 from millpond.errors import InvalidArguments
 from millpond.tasks import App, current
 from millpond.tasks._values.classes import name_of_class
-from millpond.tasks._values.shape import decode_shape, type_names
 from millpond.tasks.signature import Signature
 
 VALUES = [
@@ -175,11 +174,40 @@ def test_a_forged_shape_does_not_choose_a_class():
         signature.decode(arguments, Raw(json.encode({"parts": {"given": {"copy": [{}, chosen]}}})))
 
 
-@pytest.mark.parametrize(("kind", "value"), [(dict, {"id": UUID(int=1)}), (Box, Box("a", [Decimal(1)]))])
-def test_types_are_named_only_in_copies_where_the_previous_release_restores_them(kind, value):
-    for _, shape in signature_of(kind).encode([value], {}), signature_of(kind).encode_result(value):
-        assert b'"copy"' in bytes(shape)
-        assert not type_names(decode_shape(shape))
+@pytest.mark.parametrize("part", [UUID(int=1), {1, 2}, {UUID(int=1), UUID(int=2)}, {8, 0, Decimal(3)}])
+@pytest.mark.parametrize("kind", [Any, dict[str, Any], Box])
+def test_a_value_with_a_typed_part_is_sent_once(kind, part):
+    content = {"text": "only once", "part": part}
+    signature, value = signature_of(kind), Box("a", content) if kind is Box else content
+    arguments, result = signature.encode([value], {}), signature.encode_result(value)
+    assert [b"".join(sent).count(b"only once") for sent in (arguments, result)] == [1, 1]
+    assert signature.decode(*arguments) == ((), {"given": value})
+    assert signature.decode_result(*result) == value
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"bytes",
+        {10, 9, 8},
+        {8, 0, Decimal(3)},
+        {1: {8, 0, Decimal(3)}},
+        {frozenset((8, 0, Decimal(3))), frozenset((16, 1, Decimal(4)))},
+        [{(8, Decimal(1)), (0, Decimal(2))}, ({8, Decimal(3)},)],
+    ],
+)
+def test_bytes_and_sorted_sets_keep_their_types_without_an_annotation(value):
+    signature = signature_of(Any)
+    assert signature.decode(*signature.encode([value], {})) == ((), {"given": value})
+    assert signature.decode_result(*signature.encode_result(value)) == value
+
+
+@pytest.mark.parametrize("flag", ["is_repeated", "is_untyped"])
+def test_a_stored_shape_that_repeats_its_value_is_read(flag):
+    given = {"price": "1.5"}
+    shape = {"parts": {"given": {"copy": [given, {"parts": {"price": {"type": "Decimal"}}}], flag: True}}}
+    _, values = signature_of(Any).decode(json.encode({"given": given}), Raw(json.encode(shape)))
+    assert values == {"given": {"price": Decimal("1.5")}}
 
 
 def test_the_json_of_a_set_under_any_does_not_depend_on_its_order():

@@ -28,14 +28,12 @@ class Shape(Struct, frozen=True, omit_defaults=True):
     """The type of each key of a dict, or the one type of all."""
     ignores_annotation: bool = False
     """Whether the value did not fit its function's annotation."""
-    is_untyped: bool = False
-    """As `is_repeated`, for a parameter without an annotation. If it gains one, the release before this one
-    then lets that annotation decide.
-    """
     is_repeated: bool = False
-    """Whether `copy` has the value's own JSON, so that only its shape is needed. The release before this one
-    restores the types of an argument or a result only from a copy.
+    """Whether `copy` repeats the value's own JSON, so that only its shape is needed. Only values that were
+    stored up to feature level 28 have it.
     """
+    is_untyped: bool = False
+    """As `is_repeated`, for a parameter without an annotation."""
     is_by_pydantic: bool = False
     """Whether a step's result was written by an annotation that only Pydantic can follow."""
     lost: str = ""

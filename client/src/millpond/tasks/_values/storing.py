@@ -72,7 +72,7 @@ def stored_value(
     """
     if converter is not None and needs_pydantic(converter):
         try:
-            return _stored_without_annotation(value)  # this form is one that earlier releases read too
+            return _stored_without_annotation(value)
         except Unstorable:
             return _stored_by_pydantic(value, converter)
     if converter is not None:
@@ -166,34 +166,31 @@ def sent_value(
         names = comparison.names
         if comparison.may_be_rejected or (names - {"tuple"} and annotation_of(converter) is not Any):
             received_value(converter.decode(data), shape, converter, is_strict=True)
-        if shape is None or is_equal or names <= {"tuple"}:
+        if shape is None or is_equal or names.isdisjoint(_SETS):
             return data, shape, False
-        if is_plain_json(converter):
-            shape = Shape(copy=(Raw(data), shape), is_repeated=names.isdisjoint(_SETS))
-        else:
-            shape = _with_copies(converter.decode(data), shape)
         # A unique key and a digest must not depend on the order of hashes.
-        return data if names.isdisjoint(_SETS) else with_sorted_sets(value, data), shape, False
+        return with_sorted_sets(value, data), _for_sorted_sets(converter.decode(data), shape), False
     except Exception as error:  # the validators of the program's models may raise anything
         raise Unstorable(f"{error!s:.400}") from None
 
 
-def _with_copies(read: Any, shape: Shape) -> Shape:
-    """Put a copy of each part that needs a type into its shape: see `Shape.is_repeated`.
-
-    A copy with a set is needed by every reader, since the value's own JSON has its items in another order.
+def _for_sorted_sets(read: Any, shape: Shape) -> Shape:
+    """Return a shape that still fits once the JSON's sets are sorted. A set whose items have different shapes
+    gets a copy, since those shapes are stored by position.
     """
-    names = type_names(shape)
-    if names <= {"tuple"}:
+    if not _has_mixed_set(shape):
         return shape
-    if is_plain(read):
-        return Shape(copy=(Raw(encode(read)), shape), is_repeated=names.isdisjoint(_SETS))
-    if shape.keys or shape.type not in ("", "tuple", NUMPY):
-        return Shape(copy=copy_of(own_value(read, shape)))
+    if shape.keys or shape.type not in ("", "tuple"):
+        return Shape(copy=(Raw(encode(read)), shape) if is_plain(read) else copy_of(own_value(read, shape)))
     shapes = ((label, part, shape.each or shape.parts.get(label)) for label, part in parts_of(read).items())
     return replace(
-        shape, each=None, parts={label: _with_copies(part, it) for label, part, it in shapes if it}
+        shape, each=None, parts={label: _for_sorted_sets(part, it) for label, part, it in shapes if it}
     )
+
+
+def _has_mixed_set(shape: Shape) -> bool:
+    is_mixed = shape.type in _SETS and bool(shape.parts)
+    return is_mixed or any(_has_mixed_set(it) for it in (shape.each, *shape.parts.values()) if it)
 
 
 def is_plain(value: Any) -> bool:
