@@ -14,16 +14,10 @@ PREVIOUS_LEVEL: Final = 27
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
 PAUSED_KEYS_LEVEL: Final = 28
 """A queue can have paused keys, and the settings `on_dead` and `depth_per_key`."""
-ORDER_PAUSES_LEVEL: Final = 28
-"""The order values of tasks can be paused (rule J28)."""
 ERASURES_LEVEL: Final = 28
 """The records of keys can be erased (rule E1)."""
 REDRIVE_MARKS_LEVEL: Final = 28
 """An ordered queue stores which messages were redriven (rule Q10)."""
-BUSY_LINES_LEVEL: Final = 28
-"""A request can have several jobs of an order value (rule J21), and jobs get early messages (rule J30)."""
-ONE_COMMIT_LEVEL: Final = 28
-"""An owner accepts a job before its message is in its queue, and takes the command `Flush` (rule J3)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""
