@@ -92,7 +92,7 @@ func (j *Job) Info(ctx context.Context) (JobInfo, error) {
 //
 // A job that has failed, was cancelled or has expired gives [ErrJobFailed]. Its facts are "state", and from
 // the last exception "type", "message" and "traceback". If no exception has ended the job, as when its
-// workers died, the type is "DeadLetter" and the message is the letter's reason.
+// workers died, the type is "DeadLetter" and the message is the dead letter's reason.
 //
 // If [Debounce] has found a job that had begun, the result is that of the job which follows for the call.
 // The result of a job that has called `continue_as` is that of its last run.

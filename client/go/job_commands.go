@@ -66,7 +66,7 @@ func isSameJSON(first, second json.RawMessage) bool {
 	return json.Unmarshal(first, &a) == nil && json.Unmarshal(second, &b) == nil && reflect.DeepEqual(a, b)
 }
 
-// besideKey changes the end of a new id so that the job has the same owner as its key or line, who then
+// besideKey changes the end of a new id so that the job has the same owner as its key or FIFO, who then
 // decides both in one write. Any other id works too.
 func (t *Tasks) besideKey(id, key string) string {
 	state := t.producer.client.view.Load().topics[t.prefix+"state"]

@@ -475,7 +475,7 @@ def test_lists_and_counts_agree_beyond_a_page_of_messages_and_of_dead_letters(wo
     """Rule J10."""
     monkeypatch.setattr("millpond.tasks.backends.cluster.PAGE_MESSAGES", 1)
     monkeypatch.setattr("millpond.tasks.backends.directory.PAGE", 2)
-    monkeypatch.setattr("millpond.tasks._rules.listing.LETTERS_READ_MAX", 2)
+    monkeypatch.setattr("millpond.tasks._rules.listing.DEAD_LETTERS_READ_MAX", 2)
     broken = world.app.task(name="broken", retries=0)(lambda: 1 / 0)
     idle = world.app.task(name="idle", queue="idle")(lambda: None)
     world.start(queues=["default"])

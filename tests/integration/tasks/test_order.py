@@ -14,7 +14,7 @@ from millpond.tasks import App, Deadlock, Fail, JobFailed, JobFilter, TaskAdmin,
 from millpond.tasks._steps.stepper import DELIVERIES_MAX
 from millpond.tasks.task import Task
 from millpond.testing import LocalCluster
-from millpond.wire.jobs import LINE
+from millpond.wire.jobs import FIFO
 from tests.support.cluster import healed
 from tests.support.waiting import WAIT_SECONDS as WAIT
 from tests.support.waiting import until
@@ -192,8 +192,8 @@ def test_a_cancelled_parent_keeps_its_value_until_its_child_has_stopped(millpond
     assert job.cancel() == "cancelled"
     millpond_tasks.drain()
     owner = millpond_tasks._session_of(app).port.owner
-    for key in owner.keys.names():  # as brokers do now and then, if a line and its job have different owners
-        if key.startswith(LINE):
+    for key in owner.keys.names():  # as brokers do now and then, if a FIFO and its job have different owners
+        if key.startswith(FIFO):
             owner._perform(key, checks_for(owner.change(), key))
     assert last.info().waits_for == "order"
     app.job(called.id).signal("undone")
@@ -341,7 +341,7 @@ def test_jobs_from_before_the_order_run_one_at_a_time(world):
     assert [(job.result(WAIT), job.info().attempts) for job in jobs] == [(None, 1)] * 2
 
 
-async def test_a_caller_without_the_code_joins_the_same_line(millpond_cluster, name):
+async def test_a_caller_without_the_code_joins_the_same_fifo(millpond_cluster, name):
     with closing(App(name, bootstrap=millpond_cluster.bootstrap)) as app:
 
         @app.task(name="send", order="customer {number}")
@@ -356,7 +356,7 @@ async def test_a_caller_without_the_code_joins_the_same_line(millpond_cluster, n
             assert (await tasks.info(other.id)).waits_for != "order"
 
 
-async def test_cancelling_a_queue_reaches_the_jobs_in_its_lines(millpond_cluster, name):
+async def test_cancelling_a_queue_reaches_the_jobs_in_its_fifos(millpond_cluster, name):
     with closing(App(name, bootstrap=millpond_cluster.bootstrap)) as app:
         task = app.task(name="send", order="all")(lambda: None)
         jobs = [await task.aenqueue() for _ in range(4)]
@@ -365,7 +365,7 @@ async def test_cancelling_a_queue_reaches_the_jobs_in_its_lines(millpond_cluster
         assert [(await job.ainfo()).state for job in jobs] == ["cancelled"] * 4
 
 
-async def test_a_burst_worker_runs_a_whole_line(real):
+async def test_a_burst_worker_runs_a_whole_fifo(real):
     task = real.app.task(name="quick", order="all")(lambda: None)
     batch = await task.aenqueue_many([()] * 60)
     async with real.app.running(burst=True) as worker:

@@ -155,7 +155,7 @@ CHAT_MUTANTS = {
     ),
 }
 ORDER_MUTANTS = {
-    "a job leaves its line when it waits": Mutant(
+    "a job leaves its FIFO when it waits": Mutant(
         ordered.ALONE,
         running.suspend,
         "without_message(status, r",
@@ -164,7 +164,7 @@ ORDER_MUTANTS = {
     "the jobs of a request do not name their predecessors": Mutant(
         ordered.IN_ORDER, Jobs._ask_in_order, "_after(commands[before], commands[at])", "commands[at]"
     ),
-    "a line takes a ticket before its predecessor": Mutant(
+    "a FIFO takes a ticket before its predecessor": Mutant(
         ordered.IN_ORDER, ordering.join, "if command.after and", "if False and"
     ),
     "a rejected ticket does not wait for its predecessor": Mutant(
@@ -180,7 +180,7 @@ ORDER_MUTANTS = {
         ordered.ENDS, machine._tick, "_give_up_early_message(change, status)", "pass"
     ),
     "a child waits behind its parent": Mutant(
-        ordered.NO_CYCLE, records.line_of, "lender is not None and", "False and"
+        ordered.NO_CYCLE, records.fifo_of, "lender is not None and", "False and"
     ),
     "no search follows a crash": Mutant(ordered.ENDS, Pass.call, "not is_new or any", "is_new and any"),
     "no search follows a child's new run": Mutant(
@@ -203,9 +203,9 @@ PAUSE_MUTANTS = {
         paused.STOPPED, records.lacks_turn, " or ticket.is_paused", ""
     ),
     "a pause is lost when the first job leaves": Mutant(
-        paused.STOPPED, ordering._unlinked, "paused_label=line.paused_label, ", ""
+        paused.STOPPED, ordering._unlinked, "paused_label=fifo.paused_label, ", ""
     ),
-    "a line does not hear of a failure": Mutant(
+    "a FIFO does not hear of a failure": Mutant(
         paused.LISTED, ordering.turn, "if status.is_final else", "if False else"
     ),
 }
@@ -216,8 +216,8 @@ ERASURE_MUTANTS = {
     "a marker keeps the result": Mutant(
         erasures.GONE, erasing.erase, "finished_ms=0", "finished_ms=0, result=status.result"
     ),
-    "a line is not written again": Mutant(
-        erasures.KEPT, erasing.rewrite, "write_line(change, key, read_line(change, key))", "pass"
+    "a FIFO is not written again": Mutant(
+        erasures.KEPT, erasing.rewrite, "write_fifo(change, key, read_fifo(change, key))", "pass"
     ),
 }
 

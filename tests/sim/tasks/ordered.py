@@ -30,10 +30,10 @@ from tests.sim.tasks.world import Sleep, World
 
 ALONE = "no job begins while another with its value is begun and unfinished, unless one waits for the other"
 IN_ORDER = "no job begins before an unfinished one with its value that was enqueued earlier"
-LENT = "a ticket stays in its line while descendants of its job use its turn"
+LENT = "a ticket stays in its FIFO while descendants of its job use its turn"
 ENDS = "all jobs with an order end"
 NO_CYCLE = "no child is cancelled for a deadlock if all jobs take the values in the same order"
-EMPTY = "a line leaves no key behind"
+EMPTY = "a FIFO leaves no key behind"
 LOCKED = "no job with a limit of 1 begins while another one waits in a step"
 CALM_MS = 1_500_000
 KEYS = ("order:", "ticket:", "paused:")
@@ -151,7 +151,7 @@ class Run(steps.Run):
         try:
             if plan == 0:
                 await self.step(rules, with_retries, "nap", lease)
-            elif plan == 3 and call.task == "between":  # a child joins a line in a new run
+            elif plan == 3 and call.task == "between":  # a child joins a FIFO in a new run
                 successor = self.call(port, "close", key, depth + 1)
                 return AttemptOutcome("snooze", next_run=NextRun(successor, (), 0))
             elif (plan == 1 and depth < 2) or call.task == "between":

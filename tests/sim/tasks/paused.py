@@ -24,7 +24,7 @@ class Run(ordered.Run):
         super().__init__(world)
         self.app = ordered.the_app(on_failed="pause")
         self.paused = set()
-        """The lines whose pause an owner has confirmed."""
+        """The FIFOs whose pause an owner has confirmed."""
         self.released = set()
         """The jobs that later ones need not wait for, since they were done, cancelled or skipped."""
         self.admitted = set()
@@ -61,7 +61,7 @@ class Run(ordered.Run):
         if status is None or not status.call.order:
             return
         job = status.call.id
-        require(status.owned.ticket.line not in self.paused, STOPPED, job)
+        require(status.owned.ticket.fifo not in self.paused, STOPPED, job)
         for jobs in self.acknowledged.values():
             earlier = jobs[: jobs.index(job)] if job in jobs else []
             require(self.released.issuperset(earlier), NO_GAP, job, earlier)
@@ -79,11 +79,11 @@ class Run(ordered.Run):
             next((job for job in acknowledged if job not in self.released), None)
             for acknowledged in self.acknowledged.values()
         }
-        lines = self.world.port.owner.keys.get
+        fifos = self.world.port.owner.keys.get
         failed = {
             status.call.order
             for job, status in self.statuses.items()
-            if job in first and status.is_final and job.encode() in lines(f"order:{status.call.order}").value
+            if job in first and status.is_final and job.encode() in fifos(f"order:{status.call.order}").value
         }
         require(listed >= self.paused | failed, LISTED, listed, self.paused, failed)
 

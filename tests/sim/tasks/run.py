@@ -144,7 +144,7 @@ def run(seed, trace=None):
         patch.object(rules_of(LEVEL_11).members, "CHUNK", 2),
         patch.object(batches, "TOGETHER", 2),
         patch.object(job_catalog, "BLOCK_JOBS", 4),
-        patch.object(listing, "LETTERS_READ_MAX", seed % 2 * 1000),
+        patch.object(listing, "DEAD_LETTERS_READ_MAX", seed % 2 * 1000),
         patch.object(schedules, "INDEX_KEYS", 1),
         patch.object(releases, "AGAIN_MS", 100_000),
         closing(World(seed, trace)) as world,

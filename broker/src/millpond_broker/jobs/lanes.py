@@ -253,17 +253,17 @@ class Lanes:
             return in_queue
 
         image = self._image()
-        letters = image.topic_ids.get(topic.name + DEAD_LETTERS)
-        if letters is None:
+        dead_topic_id = image.topic_ids.get(topic.name + DEAD_LETTERS)
+        if dead_topic_id is None:
             if in_queue.has_letters:
                 raise BrokerNotReady(
                     reason=f"this broker has not heard of the dead letters of {topic.name!r} yet"
                 )
             return in_queue
-        letter = await self._search_in(image.topics[letters], message, action, None)
-        if letter.sighting is None:
+        dead_letter = await self._search_in(image.topics[dead_topic_id], message, action, None)
+        if dead_letter.sighting is None:
             return in_queue
-        return letter
+        return dead_letter
 
     def _check_deleted(self, name: str) -> None:
         """Raise BrokerNotReady unless this topic has been unknown for DELETED_SECONDS."""

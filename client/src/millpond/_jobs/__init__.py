@@ -7,8 +7,8 @@
 - `host` runs an owner on an event loop, in a broker or a directory. No other module here does I/O.
 
 What only callers and workers need is in `tasks._rules`. docs/internals/protocol/jobs.md has the
-rules. docs/internals/glossary.md defines owner, lane, token, delivery, edit, continuation, release and
-legacy SDK. Two more words are used here:
+rules. docs/internals/glossary.md defines owner, lane, token, delivery, edit, continuation, release,
+FIFO, ticket, turn and legacy SDK. Two more words are used here:
 
 - A job's *record* is the value of the job's key in the state topic: an encoded `Status`.
 - A *stored call* is a call that another process may send again, such as a row of an outbox.

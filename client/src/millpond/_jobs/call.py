@@ -84,7 +84,7 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     """When the next pass begins at the latest. 0: only when something wakes the job."""
     seen: int
     """The job's `Page.wakes` when the pass decided to wait. If the owner has counted more by the time that it
-    gets this pause, the pass has missed something, and the job goes on at once.
+    gets this pause, the pass has missed something, and the job continues at once.
     """
     writer: str | None = None
     """Nothing reads it. Always pass "": processes of feature level 28 cannot decode a pause without it."""
@@ -584,9 +584,9 @@ def order_value_of(task: TaskInfo, arguments: bytes) -> str | None:
     return text
 
 
-def lent_line(line: str, lender: str) -> str:
-    """Name the line of a job's descendants that have its order value, given the job's own line."""
-    order, _, _ = line.partition(":")
+def lent_fifo(fifo: str, lender: str) -> str:
+    """Name the FIFO of a job's descendants that have its order value, given the job's own FIFO."""
+    order, _, _ = fifo.partition(":")
     return f"{order}:{lender}"
 
 

@@ -128,7 +128,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     index: int = 0
     task: str = ""
     is_legacy: bool = field(default=False, name="is_released")
-    """For a timeout: a legacy pass has gone on from it, so it counts even if the owner has a signal."""
+    """For a timeout: a legacy pass has continued past it, so it counts even if the owner has a signal."""
     turn: int = 0
     """The body gets outcomes in the order of their turns, which count from 1. Legacy SDKs store none."""
     after: int = 0
@@ -145,7 +145,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     """
     has_result: bool = False
     """For a held timeout or cancellation: whether the function has returned `value` after all. That result
-    counts unless the body goes on from the failure.
+    counts unless the body continues past the failure.
     """
     tries: int = 0
     """For a function: how many of its tries have failed. For children: the job's number of retries by hand
@@ -179,7 +179,7 @@ def final_of(held: Entry) -> Entry:
 
 
 def result_of(held: Entry) -> Entry:
-    """Return the outcome of a function that has returned too late, if the body has not gone on from that."""
+    """Return the outcome of a function that returned too late, unless the body has continued past that."""
     return replace(held, state="done", error=None, cancellation=None, has_result=False)
 
 
@@ -276,7 +276,7 @@ class JobHistory:
             case "expired":
                 return all(expiry.index != entry.index for expiry in self.expiries.get(entry.name, ()))
             case "timed_out" if entry.kind == "signal" and entry.name in self.signals:
-                # The signal came first, but a legacy pass may have gone on from the timeout (rule J9).
+                # The signal came first, but a legacy pass may have continued past the timeout (rule J9).
                 has_outcome = known is not None and known.is_outcome
                 return entry.is_legacy and not has_outcome
         if known is not None and known.is_outcome:  # only a cancellation can replace an outcome

@@ -389,7 +389,7 @@ class JobOwner:
             self._fresh_tokens.pop(key, None)
         elif token is not None:
             self._fresh_tokens[key] = token
-        if key in self._planned:  # its task goes on with these
+        if key in self._planned:  # its task continues with these
             self._planned[key] = _Planned(effects, committed)
         elif effects and len(self._planned) < BUSY_MAX:
             self._planned[key] = _Planned(effects, committed)
@@ -535,7 +535,7 @@ class JobOwner:
                 waits = []
                 searched_to = 0
                 continue
-            with suppress(MillpondError):  # the next round goes on from there
+            with suppress(MillpondError):  # the next round continues from there
                 while versions := await self._run(partial(_waiting_after, searched_to)):
                     reads = [self._run(partial(_wait_begun_ahead, version)) for version in versions]
                     for wait in filter(None, await _gather(reads)):

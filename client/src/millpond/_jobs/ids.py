@@ -10,7 +10,7 @@ import hashlib
 from typing import Final
 
 from millpond._jobs.status import JOB
-from millpond.wire.jobs import LINE
+from millpond.wire.jobs import FIFO
 from millpond.wire.jobs import UNIQUE as UNIQUE  # noqa: PLC0414 - ids are placed by it
 from millpond.wire.partitioner import partition_for
 
@@ -43,18 +43,18 @@ def beside_key(job: str, key: str) -> str:
     return placed(job[:-2], partition_for((UNIQUE + key).encode(), STATE_PARTITIONS))
 
 
-def beside_line(job: str, order: str) -> str:
-    """As `beside_key`, for the line of an order value."""
-    return placed(job[:-2], partition_for((LINE + order).encode(), STATE_PARTITIONS))
+def beside_fifo(job: str, order: str) -> str:
+    """As `beside_key`, for the FIFO of an order value."""
+    return placed(job[:-2], partition_for((FIFO + order).encode(), STATE_PARTITIONS))
 
 
 def beside_members(batch: str, order: str = "") -> str:
     """Change the new id of a batch so that its continuation shares a partition with its first members. One
-    owner then stores a member's end and counts it in one batch. With an `order`, its line is there too.
+    owner then stores a member's end and counts it in one batch. With an `order`, its FIFO is there too.
     """
     if order:
         number = int(batch[:30], 16)
-        shift = (partition_for((LINE + order).encode(), STATE_PARTITIONS) - number - 1) % STATE_PARTITIONS
+        shift = (partition_for((FIFO + order).encode(), STATE_PARTITIONS) - number - 1) % STATE_PARTITIONS
         batch = f"{number + shift:030x}"
     return placed(batch[:30], (int(batch[:30], 16) + 1) % STATE_PARTITIONS)
 

@@ -71,7 +71,7 @@ class Request(Struct, frozen=True, omit_defaults=True):
     watcher: Watcher | None = None
     """The job that is to be told of this job's end."""
     after: tuple[str, str] | None = None
-    """The ids of a job and of its request, if that job has to join its line first (rule J21)."""
+    """The ids of a job and of its request, if that job has to join its FIFO first (rule J21)."""
     found: str = ""
     """The job that already stands for this call, from a time when a legacy SDK sent the same call."""
 
@@ -112,20 +112,20 @@ class Children(Struct, frozen=True, omit_defaults=True):
 
 
 class Ticket(Struct, frozen=True, omit_defaults=True):
-    """A job's place in a line (rule J21). The `id` is new each time that a job joins."""
+    """A job's place in a FIFO (rule J21). The `id` is new each time that a job joins."""
 
-    line: str
+    fifo: str = field(name="line")
     id: str
     state: Literal["joining", "waiting", "first", "lent"] = "joining"
     """A spent ticket is `lent` while descendants of its job may still be using its turn."""
     home: str = ""
-    """The state topic in which the ticket became first. In a restored copy, the line has to confirm that."""
+    """The state topic in which the ticket became first. In a restored copy, the FIFO has to confirm that."""
     is_paused: bool = False
-    """Whether the line has said that it is paused, so that the job must not begin although it is first."""
+    """Whether the FIFO has said that it is paused, so that the job must not begin although it is first."""
     is_kept: bool = False
     """Whether the job has kept this ticket through a failure (rule J28)."""
     revision: int = 0
-    """The latest `Line.revision` that the job has heard of or asked for. An older `Turn` does not count."""
+    """The highest `Fifo.revision` that the job has received or requested. It ignores an older `Turn`."""
     after: tuple[str, str] | None = None
     """While it is joining: a job of the same owner that has to join first, and that job's ticket."""
 
@@ -165,7 +165,7 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     `wake_ms` but that at which its early message is given up.
     """
     spent_tickets: tuple[Ticket, ...] = ()
-    """Tickets that the job has given up, and that are still to be taken out of their lines."""
+    """Tickets that the job has given up, and that are still to be taken out of their FIFOs."""
     stale: tuple[MessageName, ...] = ()
     """Messages that no longer count, and are still to be taken out of their queue."""
     watchers: tuple[Watcher, ...] = ()

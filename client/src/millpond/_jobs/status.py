@@ -313,14 +313,14 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.phase == "open" and self.is_cancel_requested
 
     @property
-    def awaited_line(self) -> str:
-        """The line in which the job waits for its turn, if it does (rule J21)."""
+    def awaited_fifo(self) -> str:
+        """The FIFO in which the job waits for its turn, if it does (rule J21)."""
         ticket = None if self.owned is None else self.owned.ticket
-        return "" if ticket is None or ticket.state == "first" or self.is_final else ticket.line
+        return "" if ticket is None or ticket.state == "first" or self.is_final else ticket.fifo
 
     @property
     def keeps_place(self) -> bool:
-        """Whether the job has ended without a result, and pauses its line until it is retried or skipped."""
+        """Whether the job has ended without a result, and pauses its FIFO until it is retried or skipped."""
         return self.is_final and self.owned is not None and self.owned.ticket is not None
 
     @property
@@ -514,7 +514,7 @@ class View(NamedTuple):
         if self.state != "scheduled":
             return False
         status = self.status
-        return status.call.pause is not None or status.awaits_batch or bool(status.awaited_line)
+        return status.call.pause is not None or status.awaits_batch or bool(status.awaited_fifo)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -726,7 +726,7 @@ def info_of(view: View) -> JobInfo:
         finished_at=optional_time_of(finished_ms),
         worker=worker,
         batch=None if call.member is None else call.member.batch,
-        waits_for="order" if status.awaited_line else None,
+        waits_for="order" if status.awaited_fifo else None,
         is_ordered=bool(call.order),
         is_waiting=view.is_waiting,
         step=step,

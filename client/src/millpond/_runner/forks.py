@@ -7,7 +7,7 @@
 Importing this module installs the hooks, and `_transport/connection/channel.py` does so for every client.
 Workers run inside `guarded`, and the owners of other sockets wrap them in `private`.
 
-The parent's clients go on after a fork. In the child they raise ForkedClient, and closing them does nothing.
+The parent's clients work after a fork. In the child they raise ForkedClient, and closing them does nothing.
 gRPC's library does not survive a fork, so if the parent has ever connected, a new client in the child speaks
 gRPC in Python, on its event loop. A child of an asyncio program should end with `os._exit`.
 """

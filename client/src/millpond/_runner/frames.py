@@ -11,7 +11,7 @@ Each is a pickled tuple with a length prefix. `number` identifies a job. To the 
 From the process:
 
     ("ready", is_async)               it has started
-    ("unable", traceback)             it cannot start, or cannot go on
+    ("unable", traceback)             it cannot start, or cannot continue
     ("settle", number, verdict, delay, reason)
     ("park", number, limit)           the message has to wait for a slot
     ("ended", number, memory_bytes)   the handler has returned or raised

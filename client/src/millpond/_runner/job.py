@@ -144,7 +144,7 @@ def _code_of(function: object) -> object:
 def end_forked_child(error: BaseException | None) -> NoReturn:
     """Exit a process that a handler has forked, once the handler has returned or raised in that process.
 
-    Otherwise the child would go on as a second worker. The status is that of a SystemExit, 1 after another
+    Otherwise the child would continue as a second worker. The status is that of a SystemExit, 1 after another
     exception, and 0 without one.
     """
     for stream in (sys.stdout, sys.stderr):

@@ -150,7 +150,7 @@ class Process:
                 await asyncio.sleep(REAP_SECONDS)
         finally:
             poll_timer.cancel()
-        # After a crash, the processes that its jobs have started would go on beside those jobs' next
+        # After a crash, the processes that its jobs have started would continue beside those jobs' next
         # attempts.
         if not was_told_to_end:
             self._family.kill()

@@ -410,7 +410,7 @@ class Dispatch:
     ) -> AttemptOutcome:
         """Run a job's body where its task asks for, within its time limit, and return the outcome.
 
-        A body that is told to stop may go on, so this then waits for its real end. Raises CancelledError if
+        A body that is told to stop may keep running, so this waits for its real end. Raises CancelledError if
         the job goes back to its queue because the worker stops, and _StillRunning if the job has to keep its
         message beyond that.
         """

@@ -114,30 +114,30 @@ async def for_each(port: Port, items: Sequence[T], work: Callable[[T], Coroutine
 
 
 async def retry_in_order(jobs: Jobs, ids: Sequence[str]) -> int:
-    """Retry jobs, and count them. Those with one order value join their line one by one, the oldest first, so
+    """Retry jobs, and count them. Those with one order value join their FIFO one by one, the oldest first, so
     a call that is interrupted and repeated keeps their order too (rule J21).
     """
-    lines: dict[str, list[tuple[int, str, int, str]]] = {}
+    fifos: dict[str, list[tuple[int, str, int, str]]] = {}
     for start in range(0, len(ids), TOGETHER):
         part = ids[start : start + TOGETHER]
         for job, stored in zip(part, await jobs.port.get([JOB + job for job in part]), strict=True):
             if (status := status_in(stored)) is None:
-                lines[job] = [(0, "", 0, job)]
+                fifos[job] = [(0, "", 0, job)]
                 continue
             call = status.call
             # Within a millisecond, generated ids sort by time, except those of a batch's members.
             place = (job, 0) if call.member is None else (call.member.batch, call.member.index)
-            lines.setdefault(call.order or job, []).append((call.enqueued_ms, *place, job))
+            fifos.setdefault(call.order or job, []).append((call.enqueued_ms, *place, job))
 
-    async def retry_line(line: list[tuple[int, str, int, str]]) -> int:
+    async def retry_fifo(fifo: list[tuple[int, str, int, str]]) -> int:
         count = 0
-        for *_, job in sorted(line):
+        for *_, job in sorted(fifo):
             with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
                 await jobs.retry(job)
                 count += 1
         return count
 
-    return sum(await for_each(jobs.port, list(lines.values()), retry_line))
+    return sum(await for_each(jobs.port, list(fifos.values()), retry_fifo))
 
 
 def _position_in(cursor: Cursor) -> Position:
@@ -234,8 +234,8 @@ class JobScans:
         each = max(each // max(1, len(lanes)), min(each, LANE_EACH_MIN))
         steps: dict[str, Scan[QueueMessage]] = {}
         for topic in map(self._topic, lanes):
-            letters = {companion(topic, priority) + DEAD_LETTERS for priority in PRIORITIES}
-            after = cursor_of({key: span for key, span in spans.items() if key.topic in letters})
+            dead_letters = {companion(topic, priority) + DEAD_LETTERS for priority in PRIORITIES}
+            after = cursor_of({key: span for key, span in spans.items() if key.topic in dead_letters})
             if cursor is None or after is not None:
                 with suppress(UnknownTopic, UnknownGroup):  # nothing was written yet, or no worker has come
                     steps[topic] = await self._admin.scan_queue(
@@ -300,7 +300,7 @@ class JobScans:
         positions, has_more = await newest_in_catalogs(port, wanted, before, each * STATE_PARTITIONS)
 
         def rest(taken: int) -> Cursor | None:
-            """Return where the scan goes on if the caller takes this many jobs of the step."""
+            """Return where the scan continues if the caller takes this many jobs of the step."""
             if taken >= len(positions) and not has_more:
                 return None
             if taken == 0:
@@ -340,7 +340,7 @@ class JobScans:
             raise InvalidConfig(key="action", reason=f"{action!r} is not retry, cancel or purge")
         # Failed jobs are changed through their dead letters, many in one call. After a redrive, the worker
         # that gets the message opens the job again.
-        letters: dict[str, list[Stored]] = {}
+        dead_letters: dict[str, list[Stored]] = {}
         delayed: dict[str, list[Stored]] = {}
         retried = []
         unfinished = []
@@ -348,7 +348,7 @@ class JobScans:
             # Workers get redriven messages in any order.
             uses_letter = action == "purge" or (action == "retry" and not job.info.is_ordered)
             if uses_letter and job.info.state == "failed" and job.record is not None:
-                letters.setdefault(job.topic, []).append(job.record)
+                dead_letters.setdefault(job.topic, []).append(job.record)
             elif action == "retry" and job.info.state == "retrying" and job.record is not None:
                 delayed.setdefault(job.topic, []).append(job.record)
             elif action == "retry" and (job.info.is_final or job.info.state == "retrying"):
@@ -358,7 +358,7 @@ class JobScans:
         count = await retry_in_order(self._jobs, retried)
         for topic, records in delayed.items():
             count += await self._admin.retry_seen(topic, records)
-        for topic, records in letters.items():
+        for topic, records in dead_letters.items():
             count += await self._admin.change_messages(
                 topic, records, "purge" if action == "purge" else "redrive", spare_redriven=True
             )

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 from msgspec import Raw, Struct, json, structs
 
 from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, encode, key_of, lane_of
-from millpond._jobs.ids import beside_key, beside_line
+from millpond._jobs.ids import beside_fifo, beside_key
 from millpond.tasks._advice import missing_attribute, with_checked_options
 from millpond.tasks._body_sends import abegin, as_noted, begin, is_replay, named, note_of_jobs, running_body
 from millpond.tasks._raised import running_job
@@ -439,7 +439,7 @@ class Bound(Generic[P, R]):
         if call.key and has_new_id:
             call = structs.replace(call, id=beside_key(call.id, call.key))
         elif call.order and has_new_id:
-            call = structs.replace(call, id=beside_line(call.id, call.order))
+            call = structs.replace(call, id=beside_fifo(call.id, call.order))
         # What a job or a worker's process enqueues continues accepted work, and may use a disk's reserve.
         if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
             call = structs.replace(call, is_follow_up=True)

@@ -328,7 +328,7 @@ class _MemorySession(AppSession):
     async def skip_sleeps(self, jobs: Sequence[str]) -> int | None:
         """Run the jobs, and move the clock from timer to timer, until they have ended or seem to be stuck.
 
-        Returns the time until which the caller may go on waiting: `WAIT_SECONDS` after the start, or after
+        Returns the time until which the caller may continue waiting: `WAIT_SECONDS` after the start, or after
         the end of the latest sleep.
         """
         patience_ms = round(1000 * WAIT_SECONDS)
@@ -362,10 +362,10 @@ class _MemorySession(AppSession):
         """Whether a job waits for a time. A job that waits for its children does so if any child does,
         and one that waits for its turn does so if the job before it does.
         """
-        if status.awaited_line:
+        if status.awaited_fifo:
             order = status.call.order
             return any(
-                self._is_asleep(it) for it in self._held() if it.call.order == order and not it.awaited_line
+                self._is_asleep(it) for it in self._held() if it.call.order == order and not it.awaited_fifo
             )
         pause = status.call.pause if status.is_suspended else None
         if pause is None:  # the next run may have a delay

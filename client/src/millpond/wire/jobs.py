@@ -17,8 +17,8 @@ JOB: Final = "job:"
 
 UNIQUE: Final = "unique:"
 """The prefix of unique keys in the state topic."""
-LINE: Final = "order:"
-"""The prefix of the keys of lines, which keep jobs in order (rule J21)."""
+FIFO: Final = "order:"
+"""The prefix of the keys of FIFOs, which keep jobs in order (rule J21)."""
 MARK: Final = "millpond-job"
 """The header of a record that the owner has written. No client can write it."""
 

@@ -24,7 +24,7 @@ from millpond._jobs.status import JOB, View, status_in
 from millpond.tasks.backends.memory import Clock, MemoryPort
 
 
-class Line:
+class Fifo:
     """Jobs named "0", "1" and so on, of which the first is done and has asked for early messages."""
 
     def __init__(self, tasks="aaaa", wanted=8):
@@ -65,15 +65,15 @@ class Line:
 
 
 def test_a_job_begins_with_its_early_message_only_in_its_turn():
-    line = Line()
-    assert line.queued() == ["1", "2", "3"]
-    assert line.begin("2") == Later()
-    assert View(line.status("2")).is_waiting
-    line.finish("1")
-    assert (line.queued(), line.begin("3")) == (["2", "3"], Later())
-    line.finish("2")
-    line.finish("3")
-    assert len(line.port.messages) == 4
+    fifo = Fifo()
+    assert fifo.queued() == ["1", "2", "3"]
+    assert fifo.begin("2") == Later()
+    assert View(fifo.status("2")).is_waiting
+    fifo.finish("1")
+    assert (fifo.queued(), fifo.begin("3")) == (["2", "3"], Later())
+    fifo.finish("2")
+    fifo.finish("3")
+    assert len(fifo.port.messages) == 4
 
 
 @pytest.mark.parametrize(
@@ -81,50 +81,50 @@ def test_a_job_begins_with_its_early_message_only_in_its_turn():
     [("aaaa", 0, 1), ("aaaa", -1, 1), ("aaaa", 2, 2), ("aaaba", 8, 2), ("a" * 20, 10**6, EARLY_MESSAGES_MAX)],
 )
 def test_only_the_next_few_jobs_of_the_same_task_get_early_messages(tasks, wanted, count):
-    assert Line(tasks, wanted).queued() == [str(job) for job in range(1, 1 + count)]
+    assert Fifo(tasks, wanted).queued() == [str(job) for job in range(1, 1 + count)]
 
 
 def test_unused_early_messages_leave_their_queue_and_the_first_job_gets_another():
-    line = Line()
-    late = line.delivery("1")
-    line.let_early_messages_expire()
-    assert line.queued() == ["1"]
-    assert line.owner.decide(Begin("1", late)) == Unknown()
-    line.finish("1", 0)
-    assert line.queued() == ["2"]
+    fifo = Fifo()
+    late = fifo.delivery("1")
+    fifo.let_early_messages_expire()
+    assert fifo.queued() == ["1"]
+    assert fifo.owner.decide(Begin("1", late)) == Unknown()
+    fifo.finish("1", 0)
+    assert fifo.queued() == ["2"]
 
 
 def test_a_purge_of_early_messages_loses_no_job():
-    line = Line()
-    for message in line.messages():
+    fifo = Fifo()
+    for message in fifo.messages():
         message.place = "settled"
-    line.let_early_messages_expire()
+    fifo.let_early_messages_expire()
     for job in "123":
-        line.finish(job, 0)
+        fifo.finish(job, 0)
 
 
 def test_a_worker_that_dies_with_an_early_message_costs_its_job_no_attempt():
-    line = Line()
-    assert line.owner.decide(Begin("1", replace(line.delivery("1"), attempt=2))) == Unknown()
-    assert line.owner.decide(Begin("1", line.delivery("1"), stores_start=True)) == Unknown()
-    line.let_early_messages_expire()
-    line.finish("1")
-    assert line.status("1").attempts == 1
+    fifo = Fifo()
+    assert fifo.owner.decide(Begin("1", replace(fifo.delivery("1"), attempt=2))) == Unknown()
+    assert fifo.owner.decide(Begin("1", fifo.delivery("1"), stores_start=True)) == Unknown()
+    fifo.let_early_messages_expire()
+    fifo.finish("1")
+    assert fifo.status("1").attempts == 1
 
 
 def test_a_paused_value_starts_no_job_with_an_early_message():
-    line = Line()
-    line.owner.ask(SetPaused("value", "label"))
-    assert line.begin("1") == Later()
-    line.let_early_messages_expire()
-    assert line.queued() == []
-    line.owner.ask(SetPaused("value", None))
-    line.finish("1")
+    fifo = Fifo()
+    fifo.owner.ask(SetPaused("value", "label"))
+    assert fifo.begin("1") == Later()
+    fifo.let_early_messages_expire()
+    assert fifo.queued() == []
+    fifo.owner.ask(SetPaused("value", None))
+    fifo.finish("1")
 
 
 def test_a_cancelled_job_takes_its_early_message_along():
-    line = Line()
-    line.owner.ask(Cancel("2"))
-    assert line.queued() == ["1", "3"]
-    line.finish("1")
-    line.finish("3")
+    fifo = Fifo()
+    fifo.owner.ask(Cancel("2"))
+    assert fifo.queued() == ["1", "3"]
+    fifo.finish("1")
+    fifo.finish("3")

@@ -135,7 +135,7 @@ async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_sig
 
 
 @pytest.mark.parametrize("older", ["order:value", "job:second"])
-async def test_a_line_goes_on_after_a_restore_has_it_and_its_jobs_at_different_moments(jobs, older):
+async def test_a_fifo_goes_on_after_a_restore_has_it_and_its_jobs_at_different_moments(jobs, older):
     """Rule J21."""
     owner = jobs.port.owner
     for job in ("first", "second", "third"):
@@ -144,7 +144,7 @@ async def test_a_line_goes_on_after_a_restore_has_it_and_its_jobs_at_different_m
     await jobs.cancel("first")
     if older == "job:second":  # it has not heard of its turn
         owner.keys.write(Write(older, waiting.value, mark=Mark(is_protected=True)))
-    else:  # the line does not exist yet
+    else:  # the FIFO does not exist yet
         await jobs.cancel("second")
         third = await jobs.read("third")
         owned = replace(third.owned, stage="asleep", ticket=replace(third.owned.ticket, state="waiting"))
@@ -153,7 +153,7 @@ async def test_a_line_goes_on_after_a_restore_has_it_and_its_jobs_at_different_m
         for key in (older, f"ticket:{owned.ticket.id}"):
             owner.keys.write(Write(key, None))
     job = "second" if older == "job:second" else "third"
-    assert (await jobs.read(job)).awaited_line == "value"
+    assert (await jobs.read(job)).awaited_fifo == "value"
     owner._perform(JOB + job, checks_for(owner.change(), JOB + job))
     owner.catch_up()
     assert (await jobs.read(job)).phase == "open"
@@ -165,4 +165,4 @@ async def test_a_new_run_without_an_order_frees_the_value(jobs):
     delivery = Delivery("delivery", (await jobs.read("first")).call, 1)
     outcome = ReportedOutcome("snooze", jobs.port.now_ms())
     await ask(jobs.port, Continue("first", delivery, new_call(jobs, "next"), outcome))
-    assert (await jobs.read("second")).awaited_line == ""
+    assert (await jobs.read("second")).awaited_fifo == ""

@@ -179,8 +179,8 @@ def read_members(change: Change, command: ReadMembers) -> Answer:
 
 
 def wake(change: Change, command: Wake) -> Answer:
-    """Go on with a job whose children or members a legacy SDK has counted, or whose child has begun a new run
-    in another line.
+    """Resume a job whose children or members a legacy SDK has counted, or whose child has begun a new run
+    in another FIFO.
     """
     status = load(change, command.job)
     if status is None or status.is_final:

@@ -129,7 +129,7 @@ class Change:
         """About how much was read and written, which bounds a batch and the time to decide it."""
         self.tokens: dict[str, str] = {}
         """The tokens that were made, by the key of their job. No earlier leader can have produced them."""
-        self._buried: set[str] = set()
+        self._forced_tombstones: set[str] = set()
         """The keys that get a tombstone even if they are absent."""
         self._undo: list[tuple[str, Write | None]] = []
         """For each write in order: its key, and the write of this change that it has replaced."""
@@ -174,7 +174,7 @@ class Change:
 
     def write_tombstone(self, key: str) -> None:
         """As `delete`, even if the key is absent."""
-        self._buried.add(key)
+        self._forced_tombstones.add(key)
         self.write(key, None)
 
     def keys_since(self, savepoint: int) -> list[str]:
@@ -196,5 +196,7 @@ class Change:
         return [
             write
             for write in self.written.values()
-            if write.value is not None or write.key in self._buried or self.partition.has(write.key)
+            if write.value is not None
+            or write.key in self._forced_tombstones
+            or self.partition.has(write.key)
         ]

@@ -24,7 +24,7 @@ from millpond._jobs.ownership import MessageName, Request, Watcher
 from millpond._jobs.selection import Position, Selection
 from millpond._jobs.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
-from millpond.wire.jobs import LINE
+from millpond.wire.jobs import FIFO
 
 CUT: Final = Raw(b'"cut"')
 """The shape of an entry whose value `ReadSteps` has left out."""
@@ -233,14 +233,14 @@ class Flush(_Command, frozen=True):
 
 
 class SetPaused(_Command, frozen=True):
-    """Pause or resume an order value (rule J28). `job` is the name of the value's line."""
+    """Pause or resume an order value (rule J28). `job` is the name of the value's FIFO."""
 
     label: str | None
     """The value as it is shown. None resumes it."""
 
     @property
     def key(self) -> str:
-        return LINE + self.job
+        return FIFO + self.job
 
 
 class Skip(_Command, frozen=True):
@@ -254,7 +254,7 @@ class Skip(_Command, frozen=True):
 
 
 class ListPaused(_Command, frozen=True):
-    """Name the paused lines of a partition that follow `after`. `job` is any id of the partition."""
+    """Name the paused FIFOs of a partition that follow `after`. `job` is any id of the partition."""
 
     after: str = ""
 
@@ -376,7 +376,7 @@ class Finish(_Command, frozen=True):
     delivery: Delivery
     outcome: ReportedOutcome
     early_messages: int = 0
-    """How many of the next jobs in its line should get their messages before their turn (rule J30)."""
+    """How many of the next jobs in its FIFO should get their messages before their turn (rule J30)."""
 
 
 # --- about what legacy SDKs have stored ---------------------------------------------------------------
@@ -440,33 +440,33 @@ class Free(_KeyCommand, frozen=True):
     """When the job's latest call was made, if it is debounced."""
 
 
-class _LineCommand(_Command, frozen=True):
-    line: str
+class _FifoCommand(_Command, frozen=True):
+    fifo: str = field(name="line")
     ticket: str
 
     @property
     def key(self) -> str:
-        return LINE + self.line
+        return FIFO + self.fifo
 
 
-class Join(_LineCommand, frozen=True):
-    """Add a job's ticket at the end of a line. `revision` is that of the ticket."""
+class Join(_FifoCommand, frozen=True):
+    """Add a job's ticket at the end of a FIFO. `revision` is that of the ticket."""
 
     revision: int = 0
     after: str = ""
-    """A ticket that the line must already have. Otherwise nothing changes, and the answer is Unknown."""
+    """A ticket that the FIFO must already have. Otherwise nothing changes, and the answer is Unknown."""
 
 
-class Leave(_LineCommand, frozen=True):
-    """Take a job's ticket out of a line."""
+class Leave(_FifoCommand, frozen=True):
+    """Take a job's ticket out of a FIFO."""
 
 
-class Reclaim(_LineCommand, frozen=True):
-    """Wait until the line to which a job has lent the turn of this ticket is empty."""
+class Reclaim(_FifoCommand, frozen=True):
+    """Wait until the FIFO to which a job has lent the turn of this ticket is empty."""
 
 
 class Turn(_Command, frozen=True):
-    """Tell a job that this ticket is the first of its line, and whether that line is paused."""
+    """Tell a job that this ticket is the first of its FIFO, and whether that FIFO is paused."""
 
     ticket: str
     revision: int = 0
@@ -695,10 +695,10 @@ class Halted(_Answer, frozen=True):
     label: str
 
 
-class PausedLines(_Answer, frozen=True):
-    """The names of some paused lines."""
+class PausedFifos(_Answer, frozen=True, tag="pausedlines"):
+    """The names of some paused FIFOs."""
 
-    lines: tuple[str, ...]
+    fifos: tuple[str, ...] = field(name="lines")
     has_more: bool
 
 
@@ -731,7 +731,7 @@ Answer: TypeAlias = (
     | Vacated
     | Watched
     | Halted
-    | PausedLines
+    | PausedFifos
 )
 
 decode_command: Final[Callable[[bytes], Command]] = json.Decoder(Command).decode

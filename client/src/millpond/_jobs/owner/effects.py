@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec import Raw, Struct, json
 
 from millpond._jobs.backend_types import Outgoing
-from millpond._jobs.call import TaskCall, encode, lent_line, message_of
+from millpond._jobs.call import TaskCall, encode, lent_fifo, message_of
 from millpond._jobs.history import Entry, Raised
 from millpond._jobs.ids import id_of_member
 from millpond._jobs.owner.change import Change
@@ -140,7 +140,7 @@ def timer_of(status: Status, owned: Owned) -> int:
     """Return when an unfinished job wakes or expires, or NEVER_MS."""
     if owned.stage == "asleep" and owned.wake_ms is not None:
         return owned.wake_ms
-    if status.has_unbegun_owned_message or status.awaited_line:
+    if status.has_unbegun_owned_message or status.awaited_fifo:
         return status.call.expires_ms or NEVER_MS
     return NEVER_MS
 
@@ -162,9 +162,9 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
         wakes = [Wake(watcher.job) for watcher in owned.watchers if watcher.step and may_close_cycle]
         effects.append(Send((*joining(call, owned.ticket).commands, *wakes)))
     for ticket in owned.spent_tickets:
-        command: Command = Leave(call.id, ticket.line, ticket.id)
+        command: Command = Leave(call.id, ticket.fifo, ticket.id)
         if ticket.state == "lent":
-            command = Reclaim(call.id, lent_line(ticket.line, call.id), ticket.id)
+            command = Reclaim(call.id, lent_fifo(ticket.fifo, call.id), ticket.id)
         effects.append(Send((command,)))
     if owned.uncancelled:
         children = owned.uncancelled[0]
@@ -186,9 +186,9 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
 
 
 def joining(call: TaskCall, ticket: Ticket) -> Send:
-    """Return the effect that makes sure that a job's line has its ticket."""
+    """Return the effect that makes sure that a job's FIFO has its ticket."""
     after = ticket.after[1] if ticket.after and ticket.state == "joining" else ""
-    return Send((Join(call.id, ticket.line, ticket.id, ticket.revision, after),))
+    return Send((Join(call.id, ticket.fifo, ticket.id, ticket.revision, after),))
 
 
 def counts_for(status: Status, watcher: Watcher) -> bool:

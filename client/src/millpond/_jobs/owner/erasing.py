@@ -18,11 +18,11 @@ from millpond._jobs.owner.change import Change
 from millpond._jobs.owner.commands import Answer, Copies, Done, Erase, Rewrite
 from millpond._jobs.owner.effects import edit_key, edit_of, owed_effects
 from millpond._jobs.owner.finalizing import is_undecided
-from millpond._jobs.owner.ordering import read_line, write_line
+from millpond._jobs.owner.ordering import read_fifo, write_fifo
 from millpond._jobs.owner.records import HEAD, described, load, owned_of, save, with_owned, without_ticket
 from millpond._jobs.owner.steps import CHUNK_PREFIX, decode_head
 from millpond._jobs.status import ERASED, FAILED_MS, Status, decode_status
-from millpond.wire.jobs import JOB, LINE, NO_MESSAGE, Mark
+from millpond.wire.jobs import FIFO, JOB, NO_MESSAGE, Mark
 
 _GENERATED_ID: Final = re.compile(r"\b[0-9a-f]{32}\b")
 
@@ -65,8 +65,8 @@ def rewrite(change: Change, command: Rewrite) -> Answer:
         return described(status)
     if key == JOB + command.job and status is not None:
         save(change, _status_without(status, copies))
-    elif key.startswith(LINE):
-        write_line(change, key, read_line(change, key))
+    elif key.startswith(FIFO):
+        write_fifo(change, key, read_fifo(change, key))
     elif key.startswith(HEAD):
         head = decode_head(value)
         change.write(key, value, mark=Mark(True, due_ms=0 if head.has_earlier_chunks else head.remove_ms))

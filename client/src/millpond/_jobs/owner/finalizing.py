@@ -116,7 +116,7 @@ def end_unbegun(change: Change, status: Status) -> Status:
 
 
 def is_undecided(status: Status) -> bool:
-    """Whether the owner does not know yet if this job will stay or run, or where it is in its line. Other
+    """Whether the owner does not know yet if this job will stay or run, or where it is in its FIFO. Other
     commands wait for that.
     """
     owned = status.owned

@@ -65,7 +65,7 @@ from millpond._jobs.ownership import Request
 from millpond._jobs.status import JOB, Status, remembered_ms
 from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidRequest, MillpondError
-from millpond.wire.jobs import LINE
+from millpond.wire.jobs import FIFO
 
 LOCAL_ROUNDS_MAX: Final = 16
 LOCAL_BYTES_MAX: Final = 1 << 20
@@ -205,8 +205,8 @@ def effects_for(change: Change, key: str) -> Sequence[Effect]:
     """Return what is to be done now for the record with this key. Raises Cold and ValueError."""
     if key in change.written:
         return change.written[key].effects
-    if key.startswith(LINE):
-        return ordering.effects_of_line(change, key, is_check=False)
+    if key.startswith(FIFO):
+        return ordering.effects_of_fifo(change, key, is_check=False)
     if not key.startswith(JOB):
         return []
     status = load(change, key.removeprefix(JOB))
@@ -220,12 +220,12 @@ def checks_for(change: Change, key: str) -> list[Effect]:
     """Return the questions that show whether a job still has what it waits for (rules J6, J7 and J21).
     Raises Cold and ValueError.
     """
-    if key.startswith(LINE):
-        return ordering.effects_of_line(change, key, is_check=True)
+    if key.startswith(FIFO):
+        return ordering.effects_of_fifo(change, key, is_check=True)
     status = load(change, key.removeprefix(JOB))
     if status is None:
         return []
-    if (status.awaited_line or status.keeps_place) and (ticket := owned_of(status).ticket):
+    if (status.awaited_fifo or status.keeps_place) and (ticket := owned_of(status).ticket):
         return [joining(status.call, ticket)]
     if status.is_final:
         return []
@@ -258,7 +258,7 @@ def _tick(change: Change, tick: Tick) -> None:
         _give_up_early_message(change, status)
     elif status.has_message:  # the only timer of such a job is its time to live
         finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
-    elif status.awaited_line:  # as above
+    elif status.awaited_fifo:  # as above
         if not finalizing.is_undecided(status):  # later jobs of its request rely on its joining (rule J21)
             finalizing.end(change, status.ended("expired", change.now_ms))
     elif status.is_suspended:

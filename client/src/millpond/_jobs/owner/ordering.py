@@ -1,10 +1,11 @@
-"""The owner of a *line*: the jobs with one `order` value, in the order in which they joined (rule J21).
+"""The owner of a *FIFO*: the jobs with one `order` value, in the order in which they joined (rule J21).
 
-A line is a linked list of tickets, with one key for its ends and one for each ticket. So joining and leaving
-cost the same at any length. All these keys lie in one partition, and an empty line has none unless it
-is paused. The paused lines of a partition form another such list (rule J28).
+A job's entry in a FIFO is its *ticket*, and the job with the first ticket has its *turn* to run. A FIFO is a
+linked list, with one key for its ends and one for each ticket. So joining and leaving cost the same at any
+length. All these keys lie in one partition, and an empty FIFO has none unless it is paused. The paused FIFOs
+of a partition form another such list (rule J28).
 
-`join`, `leave` and `reclaim` handle the commands of the jobs' owners, and `turn` handles the line's command
+`join`, `leave` and `reclaim` handle the commands of the jobs' owners, and `turn` handles the FIFO's command
 to its first job. `records.to_be_produced` gives a job its ticket.
 """
 
@@ -38,39 +39,41 @@ from millpond._jobs.owner.records import load, owned_of, save, to_be_produced, w
 from millpond._jobs.ownership import Ticket
 from millpond._jobs.status import Status
 from millpond.wire.errors import MillpondError
-from millpond.wire.jobs import JOB, LINE, NEVER_MS, Mark
+from millpond.wire.jobs import FIFO, JOB, NEVER_MS, Mark
 
 EARLY_MESSAGES_MAX: Final = 8
-"""How many jobs of a line get early messages together. Each occupies a place in a worker while it waits."""
+"""How many jobs of a FIFO get early messages together. Each occupies a place in a worker while it waits."""
 EARLY_MS: Final = 2000
 """How long an early message may wait for its job's turn and for a worker."""
 
 _PROTECTED: Final = Mark(is_protected=True)
 
 
-class Line(Struct, frozen=True, omit_defaults=True):
-    """The ends of a line. They are empty strings if it has no ticket."""
+class Fifo(Struct, frozen=True, omit_defaults=True):
+    """The ends of a FIFO. They are empty strings if it has no ticket."""
 
     job: str
     """The job that has the first ticket."""
     first: str
     last: str
     is_told: bool = False
-    """Whether that job knows that it is first, and whether the line is paused."""
+    """Whether that job's owner has acknowledged the current `Turn` command."""
     paused_label: str | None = None
-    """The line's value, if a caller has paused it."""
+    """The order value, if a caller has paused it."""
     failed_label: str | None = None
-    """The line's value, if its first job has failed and keeps its ticket."""
+    """The order value, if its first job has failed and keeps its ticket."""
     revision: int = 0
-    """Grows with each pause, resume, kept failure and retry of that. It orders the line's `Turn` commands."""
+    """Orders the FIFO's `Turn` commands. It grows with each pause and resume, and when a job that keeps its
+    ticket fails or is retried.
+    """
 
     @property
     def label(self) -> str | None:
-        """The line's value if it is paused for either reason, and otherwise None."""
+        """The order value if it is paused for either reason, and otherwise None."""
         return self.paused_label if self.failed_label is None else self.failed_label
 
 
-_EMPTY: Final = Line("", "", "")
+_EMPTY: Final = Fifo("", "", "")
 
 
 class _Link(Struct, frozen=True, omit_defaults=True):
@@ -81,7 +84,7 @@ class _Link(Struct, frozen=True, omit_defaults=True):
     after: str = ""
 
 
-decode_line: Final = json.Decoder(Line).decode
+decode_fifo: Final = json.Decoder(Fifo).decode
 _decode_link: Final = json.Decoder(_Link).decode
 
 
@@ -97,75 +100,75 @@ def _write_link(change: Change, ticket: str, link: _Link) -> None:
     change.write(_link_key(ticket), encode(link), mark=_PROTECTED)
 
 
-def read_line(change: Change, key: str) -> Line:
-    """Return the line with this key, which is empty if the key is absent."""
+def read_fifo(change: Change, key: str) -> Fifo:
+    """Return the FIFO with this key, which is empty if the key is absent."""
     value = change.value(key)
-    return _EMPTY if value is None else decode_line(value)
+    return _EMPTY if value is None else decode_fifo(value)
 
 
-def write_line(change: Change, key: str, line: Line) -> None:
-    """Store a line, and keep the partition's list of paused lines current."""
-    is_paused = line.label is not None
-    if is_paused != (read_line(change, key).label is not None):
-        _list_as_paused(change, key.removeprefix(LINE), is_paused=is_paused)
-    if not (line.first or is_paused):
+def write_fifo(change: Change, key: str, fifo: Fifo) -> None:
+    """Store a FIFO, and keep the partition's list of paused FIFOs current."""
+    is_paused = fifo.label is not None
+    if is_paused != (read_fifo(change, key).label is not None):
+        _list_as_paused(change, key.removeprefix(FIFO), is_paused=is_paused)
+    if not (fifo.first or is_paused):
         change.delete(key)
         return
-    effects = (_turn_of(line),) if line.first and not line.is_told else ()
-    # One partition is restored as a whole.
-    has_other_owner = bool(line.first) and not change.partition.is_local(JOB + line.job)
+    effects = (_turn_of(fifo),) if fifo.first and not fifo.is_told else ()
+    # A job in the same partition needs no periodic check, since a partition is restored as a whole.
+    has_other_owner = bool(fifo.first) and not change.partition.is_local(JOB + fifo.job)
     mark = Mark(is_protected=True, is_checked=has_other_owner, due_ms=0 if effects else NEVER_MS)
-    change.add(Write(key, encode(line), mark=mark, effects=effects))
+    change.add(Write(key, encode(fifo), mark=mark, effects=effects))
 
 
 def _paused_key(change: Change) -> str:
-    """Return the key of the ends of the list of paused lines. Its tickets are the names of those lines."""
+    """Return the key of the ends of the list of paused FIFOs. Its tickets are the names of those FIFOs."""
     return next(filter(change.partition.is_local, (f"paused:{number}" for number in count())))
 
 
 def _list_as_paused(change: Change, name: str, *, is_paused: bool) -> None:
     key = _paused_key(change)
-    ends = read_line(change, key)
+    ends = read_fifo(change, key)
     ends = _appended(change, ends, "", name) if is_paused else _unlinked(change, ends, name)
     change.write(key, encode(ends) if ends.first else None, mark=_PROTECTED if ends.first else None)
 
 
 def next_paused(change: Change, name: str) -> str:
-    """Name the paused line that follows this one, or return "" after the last. For a line that is not paused,
+    """Name the paused FIFO that follows this one, or return "" after the last. For a FIFO that is not paused,
     name the first. Raises Cold.
     """
     if change.has(_link_key(name)):
         return _read_link(change, name).after
-    return read_line(change, _paused_key(change)).first
+    return read_fifo(change, _paused_key(change)).first
 
 
-def _turn_of(line: Line) -> Send:
-    return Send((Turn(line.job, line.first, line.revision, is_paused=line.paused_label is not None),))
+def _turn_of(fifo: Fifo) -> Send:
+    return Send((Turn(fifo.job, fifo.first, fifo.revision, is_paused=fifo.paused_label is not None),))
 
 
-def effects_of_line(change: Change, key: str, *, is_check: bool) -> list[Effect]:
-    """Return the command that tells a line's first job of its turn, unless the job knows. A check tells it
-    again, since a restore may have the job and its line at different moments.
+def effects_of_fifo(change: Change, key: str, *, is_check: bool) -> list[Effect]:
+    """Return the command that tells a FIFO's first job of its turn, unless the job knows. A check tells it
+    again, since a restore may have the job and its FIFO at different moments.
     """
-    line = read_line(change, key)
-    if not line.first or (line.is_told and not is_check):
+    fifo = read_fifo(change, key)
+    if not fifo.first or (fifo.is_told and not is_check):
         return []
-    return [_turn_of(line)]
+    return [_turn_of(fifo)]
 
 
 def join(change: Change, command: Join) -> Answer:
-    """Add a ticket at the end of its line, unless the line has it."""
-    if command.after and not change.has(_link_key(command.after)):  # it has not come yet, or has left
+    """Add a ticket at the end of its FIFO, unless the FIFO has it."""
+    if command.after and not change.has(_link_key(command.after)):  # not joined yet, or already gone
         return Unknown()
-    line = stored = read_line(change, command.key)
-    if command.revision > line.revision:  # its job has failed or was retried
-        line = replace(line, revision=command.revision, is_told=False)
+    fifo = stored = read_fifo(change, command.key)
+    if command.revision > fifo.revision:  # its job has failed or was retried
+        fifo = replace(fifo, revision=command.revision, is_told=False)
     if not change.has(_link_key(command.ticket)):
-        line = _appended(change, line, command.job, command.ticket)
-    elif line.first == command.ticket and line.label is None:  # its job has forgotten that
-        line = replace(line, is_told=False)
-    if line != stored:
-        write_line(change, command.key, line)
+        fifo = _appended(change, fifo, command.job, command.ticket)
+    elif fifo.first == command.ticket and fifo.label is None:  # its job has missed the `Turn`
+        fifo = replace(fifo, is_told=False)
+    if fifo != stored:
+        write_fifo(change, command.key, fifo)
     return Done()
 
 
@@ -182,47 +185,47 @@ def join_rejected(change: Change, status: Status) -> None:
 
 
 def leave(change: Change, command: Leave) -> None:
-    """Remove a ticket, if its line has it."""
+    """Remove a ticket, if its FIFO has it."""
     _remove(change, command.key, command.ticket)
 
 
 def reclaim(change: Change, command: Reclaim) -> Answer:
-    """Say whether a job's descendants have all left their line."""
+    """Say whether a job's descendants have all left their FIFO."""
     return Later() if change.has(command.key) else Done()
 
 
 def _remove(change: Change, key: str, ticket: str) -> None:
-    line = read_line(change, key)
-    if line.first and change.has(_link_key(ticket)) and (rest := _unlinked(change, line, ticket)) != line:
-        write_line(change, key, rest)
+    fifo = read_fifo(change, key)
+    if fifo.first and change.has(_link_key(ticket)) and (rest := _unlinked(change, fifo, ticket)) != fifo:
+        write_fifo(change, key, rest)
 
 
-def _appended(change: Change, line: Line, job: str, ticket: str) -> Line:
-    """Link a ticket at the end of a line. Returns the line, which the caller has to write."""
-    _write_link(change, ticket, _Link(job, before=line.last))
-    if not line.first:
-        return replace(line, job=job, first=ticket, last=ticket, is_told=False)
-    _write_link(change, line.last, replace(_read_link(change, line.last), after=ticket))
-    return replace(line, last=ticket)
+def _appended(change: Change, fifo: Fifo, job: str, ticket: str) -> Fifo:
+    """Link a ticket at the end of a FIFO. Returns the FIFO, which the caller has to write."""
+    _write_link(change, ticket, _Link(job, before=fifo.last))
+    if not fifo.first:
+        return replace(fifo, job=job, first=ticket, last=ticket, is_told=False)
+    _write_link(change, fifo.last, replace(_read_link(change, fifo.last), after=ticket))
+    return replace(fifo, last=ticket)
 
 
-def _unlinked(change: Change, line: Line, ticket: str) -> Line:
-    """Take a ticket out of a line. Returns the line, which the caller has to write."""
+def _unlinked(change: Change, fifo: Fifo, ticket: str) -> Fifo:
+    """Take a ticket out of a FIFO. Returns the FIFO, which the caller has to write."""
     link = _read_link(change, ticket)
     change.delete(_link_key(ticket))
-    if ticket == line.first:
+    if ticket == fifo.first:
         job = link.after and _read_link(change, link.after).job
-        last = link.after and line.last
-        return Line(job, link.after, last, paused_label=line.paused_label, revision=line.revision)
+        last = link.after and fifo.last
+        return Fifo(job, link.after, last, paused_label=fifo.paused_label, revision=fifo.revision)
     _write_link(change, link.before, replace(_read_link(change, link.before), after=link.after))
     if not link.after:
-        return replace(line, last=link.before)
+        return replace(fifo, last=link.before)
     _write_link(change, link.after, replace(_read_link(change, link.after), before=link.before))
-    return line
+    return fifo
 
 
 def turn(change: Change, command: Turn) -> Answer:
-    """Give a job its message, now that its ticket is first, unless its line is paused. The answer is Vacated
+    """Give a job its message, now that its ticket is first, unless its FIFO is paused. The answer is Vacated
     if the job does not have this ticket, and Halted if it has kept the ticket through a failure.
     """
     status = load(change, command.job)
@@ -255,12 +258,14 @@ def produce_early(change: Change, ending: Status, wanted: int) -> None:
 
 
 def _followers(change: Change, ending: Status) -> Iterator[Status]:
-    """Yield the jobs behind this one, while they are like it, have this owner, and have no early message."""
+    """Yield the jobs behind this one, while they have its task, lane, priority and owner, and no early
+    message.
+    """
     own = owned_of(ending).ticket
     if (
         own is None
         or not change.has(_link_key(own.id))
-        or read_line(change, LINE + own.line).label is not None
+        or read_fifo(change, FIFO + own.fifo).label is not None
     ):
         return
     kind = attrgetter("call.task", "call.lane", "call.priority")
@@ -277,25 +282,25 @@ def _followers(change: Change, ending: Status) -> Iterator[Status]:
 
 
 def after_answer(status: Status, command: Join | Leave | Reclaim) -> Status:
-    """Return a job's status after a line's owner has done this command."""
+    """Return a job's status after a FIFO's owner has done this command."""
     owned = owned_of(status)
     if isinstance(command, Join):
         assert owned.ticket is not None, "the command follows from the ticket"
         return with_owned(status, ticket=replace(owned.ticket, state="waiting", after=None))
     others = [ticket for ticket in owned.spent_tickets if ticket.id != command.ticket]
     if isinstance(command, Reclaim):
-        others += [Ticket(it.line, it.id) for it in owned.spent_tickets if it.id == command.ticket]
+        others += [Ticket(it.fifo, it.id) for it in owned.spent_tickets if it.id == command.ticket]
     return with_owned(status, spent_tickets=tuple(others))
 
 
 def turn_answered(change: Change, key: str, command: Turn, answer: object) -> None:
-    """Note that a line's first job knows of its turn or has failed, or remove a ticket that no job has."""
-    line = read_line(change, key)
-    if line.first != command.ticket:
+    """Note that a FIFO's first job knows of its turn or has failed, or remove a ticket that no job has."""
+    fifo = read_fifo(change, key)
+    if fifo.first != command.ticket:
         return
     if isinstance(answer, Vacated):
         _remove(change, key, command.ticket)
-    elif isinstance(answer, Done | Halted) and command.revision == line.revision:
-        told = replace(line, is_told=True, failed_label=answer.label if isinstance(answer, Halted) else None)
-        if told != line:
-            write_line(change, key, told)
+    elif isinstance(answer, Done | Halted) and command.revision == fifo.revision:
+        told = replace(fifo, is_told=True, failed_label=answer.label if isinstance(answer, Halted) else None)
+        if told != fifo:
+            write_fifo(change, key, told)

@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import NULL, TaskCall, encode, lent_line
+from millpond._jobs.call import NULL, TaskCall, encode, lent_fifo
 from millpond._jobs.history import run_of
 from millpond._jobs.owner.change import Change, Write
 from millpond._jobs.owner.commands import Described
 from millpond._jobs.owner.effects import effects_of, message_name, owed_effects
 from millpond._jobs.ownership import Owned, Ticket, Watcher
 from millpond._jobs.status import JOB, STATUS_BYTES_MAX, Status, decode_status, kept_ms, put_of
-from millpond.wire.jobs import LINE, NEVER_MS, NO_MESSAGE, Mark
+from millpond.wire.jobs import FIFO, NEVER_MS, NO_MESSAGE, Mark
 
 HEAD: Final = "steps:"
 """The prefix of the keys of the heads of histories."""
@@ -64,7 +64,7 @@ def is_closed(status: Status) -> bool:
 
 def save(change: Change, status: Status) -> Status:
     """Write a status with its mark, and return the status as it is stored. The record does not expire while
-    the owner still has something to do for it, or while the job keeps its place in a line.
+    the owner still has something to do for it, or while the job keeps its place in a FIFO.
     """
     if status.has_history_inside and change.has(HEAD + run_of(status.call)):  # it is a key of its own again
         status = with_owned(status, journal=NULL)
@@ -98,8 +98,8 @@ def _mark_of(change: Change, status: Status, due_ms: int) -> Mark | None:
     if status.phase == "done" and due_ms == NEVER_MS:  # it is closed, since it has no effects and no edit
         return None
     waits_for_other_jobs = owned.stage == "asleep" and owned.has_groups
-    line = owned.ticket.line if owned.ticket is not None and owned.ticket.state != "first" else ""
-    waits_for_other_owner = bool(line) and not change.partition.is_local(LINE + line)
+    fifo = owned.ticket.fifo if owned.ticket is not None and owned.ticket.state != "first" else ""
+    waits_for_other_owner = bool(fifo) and not change.partition.is_local(FIFO + fifo)
     depends_on_others = owned.stage == "sent" or waits_for_other_jobs or waits_for_other_owner
     is_checked = waits_for_other_owner if status.is_final else depends_on_others
     return Mark(True, is_checked, due_ms, status.is_tentative)
@@ -186,24 +186,24 @@ def to_be_produced(change: Change, status: Status) -> Status:
     commit. A job with an order first waits for its turn (rule J21).
     """
     if lacks_turn(change, status):
-        return _in_line(change, status)
+        return _in_fifo(change, status)
     token = change.new_id()
     change.tokens[JOB + status.call.id] = token
     return with_owned(status, stage="posting", token=token, wake_ms=None)
 
 
-def line_of(status: Status) -> str:
-    """Name the line of a job with an order. While a job with the same value waits for this one, it has lent
-    its turn to a line of its descendants.
+def fifo_of(status: Status) -> str:
+    """Name the FIFO of a job with an order. While a job with the same value waits for this one, it has lent
+    its turn to a FIFO of its descendants.
     """
     ticket = owned_of(status).ticket
     if ticket is not None and ticket.is_kept:  # even if its parent no longer waits for it
-        return ticket.line
+        return ticket.fifo
     call = status.call
     lender = call.lenders.get(call.order)
     watchers = owned_of(status).watchers
     if lender is not None and any(it.step and lender not in it.ended_lenders for it in watchers):
-        return lent_line(call.order, lender)
+        return lent_fifo(call.order, lender)
     return call.order
 
 
@@ -212,30 +212,30 @@ def lacks_turn(change: Change, status: Status) -> bool:
     if not status.call.order or status.is_final:
         return False
     ticket = owned_of(status).ticket
-    if ticket is None or ticket.line != line_of(status):
+    if ticket is None or ticket.fifo != fifo_of(status):
         return True
     return ticket.state != "first" or ticket.is_paused or ticket.home != change.partition.home
 
 
-def _in_line(change: Change, status: Status) -> Status:
-    """Let a job without a message join its line. If it has a ticket for that line, it keeps its place."""
-    line = line_of(status)
+def _in_fifo(change: Change, status: Status) -> Status:
+    """Let a job without a message join its FIFO. If it has a ticket for that FIFO, it keeps its place."""
+    fifo = fifo_of(status)
     ticket = owned_of(status).ticket
-    if ticket is None or ticket.line != line:
+    if ticket is None or ticket.fifo != fifo:
         status = without_ticket(status)
-        ticket = Ticket(line, change.new_id())
+        ticket = Ticket(fifo, change.new_id())
     return with_owned(status, stage="asleep", wake_ms=None, is_refusable=False, ticket=_rejoining(ticket))
 
 
 def _rejoining(ticket: Ticket) -> Ticket:
-    """Return a ticket that makes its line ask the job again. After a failure or a retry, the line must not
-    believe the job's earlier answers, so the ticket gets a new revision.
+    """Return a ticket for which the FIFO sends its `Turn` again. After a failure or a retry, the FIFO must
+    ignore the job's earlier responses, so the ticket gets a new revision.
     """
     return replace(ticket, state="joining", home="", revision=ticket.revision + ticket.is_kept)
 
 
 def with_ticket_after_end(status: Status) -> Status:
-    """Let an ended job leave its line, unless its failure pauses that line (rule J28)."""
+    """Let an ended job leave its FIFO, unless its failure pauses that FIFO (rule J28)."""
     ticket = owned_of(status).ticket
     has_failed = status.phase in ("failed", "expired") or status.fatal_error is not None
     if ticket is None or status.call.pause_label is None or not has_failed:
@@ -244,7 +244,7 @@ def with_ticket_after_end(status: Status) -> Status:
 
 
 def without_ticket(status: Status) -> Status:
-    """Let a job leave its line, if it is in one."""
+    """Let a job leave its FIFO, if it is in one."""
     owned = status.owned
     if owned is None or owned.ticket is None:
         return status

@@ -94,7 +94,7 @@ class _Statuses(NamedTuple):
     stored: Status | None
     """What the record has. None if there is no record."""
     current: Status | None
-    """What the command goes on from, which may not be stored yet. None if the delivery's message does not
+    """What the command continues from, which may not be stored yet. None if the delivery's message does not
     count.
     """
 
@@ -217,7 +217,7 @@ def _begin(change: Change, command: Begin) -> Answer:
         save(change, put_back)
         return Unknown()
 
-    # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
+    # A job that undoes its steps continues with that, even if a deploy has removed `graceful_cancel`.
     was_graceful = owned_of(status).is_graceful
     has_begun_steps = was_graceful or status.is_undoing or status.call.is_resumed
     is_graceful = delivery.is_graceful and has_begun_steps
@@ -251,7 +251,7 @@ def _with_pause_label(status: Status, command: Begin) -> Status:
 
 
 def _put_back(change: Change, status: Status, command: Begin) -> Status | None:
-    """If a job has to wait in its line or in another lane, return it without this delivery's message (rules
+    """If a job has to wait in its FIFO or in another lane, return it without this delivery's message (rules
     J21 and J22).
     """
     call = status.call
@@ -365,7 +365,7 @@ def store(change: Change, command: Store) -> Answer:
 
 
 def _begins_more_work(command: Store) -> bool:
-    """Whether a pass only asks if it may go on, or is about to enqueue children."""
+    """Whether a pass only asks if it may continue, or is about to enqueue children."""
     if not command.entries:
         return True
     return any(entry.kind == "jobs" and entry.state == "waiting" for entry in command.entries)
@@ -455,7 +455,7 @@ def _appended(change: Change, status: Status, entries: Sequence[Entry], delivery
 
 
 def suspend(change: Change, command: Suspend) -> Answer:
-    """Let a job wait without a message. It goes on at once if its pass has missed a signal or a
+    """Let a job wait without a message. It continues at once if its pass has missed a signal or a
     child's end.
     """
     delivery = command.delivery

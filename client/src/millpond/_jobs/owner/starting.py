@@ -306,7 +306,7 @@ def watch(change: Change, status: Status, watcher: Watcher) -> bool:
         _start_again(change, watched, "retry", Request(change.new_id()))
         return True
     if watched is not status:
-        if watched.awaited_line:  # it must not wait behind the parent that now waits for it
+        if watched.awaited_fifo:  # it must not wait behind the parent that now waits for it
             watched = to_be_produced(change, watched)
         save(change, watched)
     return False
@@ -598,7 +598,7 @@ def _start_again(
 ) -> None:
     """Open an ended job again. It keeps its attempts, its errors and its history."""
     if ended.owned is not None:
-        # A job that has failed while it undid its steps goes on undoing them (rule J13).
+        # A job that has failed while it undid its steps continues undoing them (rule J13).
         stays_cancelled = ended.phase == "failed" and ended.is_undoing
         undoing = "resumed" if stays_cancelled else ""
         ended = with_owned(ended, retries=ended.owned.retries + 1, undoing=undoing)

@@ -318,7 +318,7 @@ class Steps:
                 return True
             signals[entry.name] = SignalState("waiting", entry.until_ms)
         elif is_decided and not entry.is_legacy:
-            # The first of a signal and its timeout counts, unless a legacy pass has gone on from a timeout.
+            # The first of a signal and its timeout counts, unless a legacy pass has continued past a timeout.
             return False
         elif entry.state == "sent":
             signals[entry.name] = SignalState("sent", digest=digest_of(entry.value), is_replaceable=replaces)

@@ -1,7 +1,7 @@
 """Rejects a purge or a redrive of an app's queue that would run jobs out of their order (rule J21).
 
 A queue has only the first job of each order value. So a purge would start the jobs behind it, and the jobs of
-a redrive would join their line in whichever order workers get them.
+a redrive would join their FIFO in whichever order workers get them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from millpond._core.admin.found_records import Stored
 from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.ids import STATE_PARTITIONS, placed
 from millpond._jobs.owner.commands import Counted, CountJobs, Flush, decode_answer
-from millpond._jobs.owner.ordering import decode_line
+from millpond._jobs.owner.ordering import decode_fifo
 from millpond._jobs.selection import Selection
 from millpond._jobs.status import decode_status
 from millpond.admin.queue_contents._task_queues import Chosen, JobReader
 from millpond.wire.errors import Forbidden, InvalidRequest, UnknownTopic
-from millpond.wire.jobs import JOB, LINE
+from millpond.wire.jobs import FIFO, JOB
 from millpond.wire.records.record import TopicPartition
 
 if TYPE_CHECKING:
@@ -85,8 +85,8 @@ async def _may_have_jobs_behind(state: LazyTable[bytes, bytes], call: TaskCall) 
     if status is None or not status.may_still_run or status.call.token != call.token:  # the message is stale
         return False
     ticket = None if status.owned is None else status.owned.ticket
-    entry = None if ticket is None else await state.get((LINE + ticket.line).encode())
-    return entry is not None and (line := decode_line(entry.value)).first != line.last
+    entry = None if ticket is None else await state.get((FIFO + ticket.fifo).encode())
+    return entry is not None and (fifo := decode_fifo(entry.value)).first != fifo.last
 
 
 async def _ordered_calls(

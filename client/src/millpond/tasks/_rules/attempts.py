@@ -101,7 +101,7 @@ class AttemptOutcome(NamedTuple):
     is_retrying: bool = False
     """With `pause`: whether a function waits for its next try, and no step has got a new result."""
     next_run: NextRun | None = None
-    """With `snooze`: how the job goes on after `continue_as`."""
+    """With `snooze`: how the job continues after `continue_as`."""
     stored_ms: int | None = None
     """When the body ended, if its own thread has stored the result (rule N6)."""
     lack_of_space: str = ""

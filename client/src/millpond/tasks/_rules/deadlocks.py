@@ -1,7 +1,7 @@
 """Finds jobs that wait for each other (rule J23).
 
-A job waits for its children, for its line, for the holder of its lock, and for the results that its body asks
-for. A line waits for its first job. `passes` searches these waits after it has enqueued children, `attempts`
+A job waits for its children, for its FIFO, for the holder of its lock, and for the results that its body asks
+for. A FIFO waits for its first job. `passes` searches these waits after it has enqueued children, `attempts`
 while a child waits for a lock, and `waiting` while a body waits for a result.
 """
 
@@ -16,12 +16,12 @@ from msgspec import json
 from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Put
-from millpond._jobs.call import TaskCall, encode, lent_line
+from millpond._jobs.call import TaskCall, encode, lent_fifo
 from millpond._jobs.history import Entry, JobHistory
 from millpond._jobs.ids import id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Cancel, Enqueue
-from millpond._jobs.owner.ordering import decode_line
-from millpond._jobs.owner.records import WATCHERS_MAX, line_of, owned_of
+from millpond._jobs.owner.ordering import decode_fifo
+from millpond._jobs.owner.records import WATCHERS_MAX, fifo_of, owned_of
 from millpond._jobs.status import Status, status_in
 from millpond.tasks._raised import Deadlock
 from millpond.tasks._rules.children import unfinished
@@ -29,12 +29,12 @@ from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import TOGETHER, ask_all, read_history
 from millpond.tasks._rules.port import ROUNDS_MAX, Port
 from millpond.wire.errors import MillpondError
-from millpond.wire.jobs import JOB, LINE
+from millpond.wire.jobs import FIFO, JOB
 
 LOANS_MAX: Final = 3
 """How often a search tries to break one cycle by lending a turn again, before it cancels a child."""
 READS_MAX: Final = 100_000
-"""The most jobs and lines that one search reads, and the most cycles that one step breaks."""
+"""The most jobs and FIFOs that one search reads, and the most cycles that one step breaks."""
 NOTE_MS: Final = 10_000
 """How long a wait for a result counts after its latest search. A waiting body searches every few seconds."""
 _AWAITS: Final = "awaits:"
@@ -49,7 +49,7 @@ class Waiter(NamedTuple):
 
 
 class _Note(NamedTuple):
-    """What a `Waiter` waits for. Concurrent waits of one job take turns in its note."""
+    """The stored record of what a `Waiter` waits for. Concurrent waits of one job overwrite each other."""
 
     wait_id: str
     jobs: Sequence[str]
@@ -68,7 +68,7 @@ _decode_note: Final = json.Decoder(_Note).decode
 
 
 class _Node(NamedTuple):
-    """The key of a job, a line or a note. With a `ticket`, the job counts only while it has that ticket."""
+    """The key of a job, a FIFO or a note. With a `ticket`, the job counts only while it has that ticket."""
 
     key: str
     ticket: str = ""
@@ -82,10 +82,10 @@ def awaited_children(history: JobHistory, entry: Entry, now_ms: int) -> list[str
     return [id_of_member(batch, at) for at in unfinished(history, entry)]
 
 
-def _needed_line(status: Status) -> str:
-    """Return the line whose turn a job needs, now or after its delay."""
-    has_turn = owned_of(status).ticket is not None and not status.awaited_line
-    return "" if has_turn or status.is_final else line_of(status)
+def _needed_fifo(status: Status) -> str:
+    """Return the FIFO whose turn a job needs, now or after its delay."""
+    has_turn = owned_of(status).ticket is not None and not status.awaited_fifo
+    return "" if has_turn or status.is_final else fifo_of(status)
 
 
 def _is_current(status: Status, node: _Node) -> bool:
@@ -96,9 +96,9 @@ def _is_current(status: Status, node: _Node) -> bool:
 async def _awaited_by(port: Port, status: Status, node: _Node) -> list[_Node]:
     if not _is_current(status, node):  # its descendants may still use its turn
         spent = (it for it in owned_of(status).spent_tickets if it.id == node.ticket)
-        return [_Node(LINE + lent_line(it.line, status.call.id)) for it in spent]
-    if line := _needed_line(status):
-        return [] if status.call.expires_ms else [_Node(LINE + line)]
+        return [_Node(FIFO + lent_fifo(it.fifo, status.call.id)) for it in spent]
+    if fifo := _needed_fifo(status):
+        return [] if status.call.expires_ms else [_Node(FIFO + fifo)]
     if not status.has_steps:
         return []
     history = await read_history(port, status.call, value_bytes_max=0)
@@ -127,9 +127,9 @@ async def _search(port: Port, waiter: str, awaited: Sequence[str], *, follows_no
                     following = await _awaited_by(port, status, node)
                 if is_current and follows_notes:
                     following.append(_Node(_AWAITS + node.key.removeprefix(JOB)))
-            elif stored.value is not None and node.key.startswith(LINE):
-                line = decode_line(stored.value)
-                following = [_Node(JOB + line.job, line.first)]
+            elif stored.value is not None and node.key.startswith(FIFO):
+                fifo = decode_fifo(stored.value)
+                following = [_Node(JOB + fifo.job, fifo.first)]
             elif stored.value is not None:
                 notes[node] = _decode_note(stored.value)
                 following = [_Node(JOB + job) for job in notes[node].jobs]
@@ -191,13 +191,13 @@ async def check_wait(port: Port, waiter: Waiter, awaited: Sequence[str], *, paus
 
 
 async def resolve(port: Port, parent: str, children: Sequence[str]) -> None:
-    """Break each cycle through these children. Of its children that wait for a line, the youngest is
-    cancelled, so that concurrent searches choose the same. Its siblings in that line are cancelled with it.
+    """Break each cycle through these children. Of its children that wait for a FIFO, the youngest is
+    cancelled, so that concurrent searches choose the same. Its siblings in that FIFO are cancelled with it.
     """
     loans = Counter[tuple[str, ...]]()
     for _ in range(READS_MAX):
         cycle = await _find(port, parent, children, follows_notes=False)
-        waiting = [status for status in cycle.statuses if _needed_line(status)]
+        waiting = [status for status in cycle.statuses if _needed_fifo(status)]
         if not waiting:
             return
         loans[ids := tuple(cycle.ids)] += 1
@@ -222,13 +222,13 @@ async def _lend_again(port: Port, cycle: Sequence[Status]) -> bool:
         lender = status.call.lenders.get(status.call.order)
         watchers = [it for it in owned_of(status).watchers if it.step]
         has_room = len(owned_of(status).watchers) < WATCHERS_MAX
-        if lender in ids and watchers and has_room and _needed_line(status) == status.call.order:
+        if lender in ids and watchers and has_room and _needed_fifo(status) == status.call.order:
             request = jobs.request(is_stored=True, watcher=replace(watchers[-1], ended_lenders=()))
             commands.append(Enqueue(status.call.id, status.call, request))
     return bool(commands and await jobs.enqueue_owned(commands))
 
 
 def _rank(status: Status) -> tuple[int, str, str]:
-    """Orders children by age. The children of one step that wait for one line have the same rank."""
+    """Orders children by age. The children of one step that wait for one FIFO have the same rank."""
     call = status.call
-    return call.enqueued_ms, call.member.batch if call.member else "", _needed_line(status)
+    return call.enqueued_ms, call.member.batch if call.member else "", _needed_fifo(status)

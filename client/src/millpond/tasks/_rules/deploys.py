@@ -244,7 +244,7 @@ class Deploys(Struct, omit_defaults=True):
         plan.before = FormerTicks(plan.ticks, plan.unchecked_ms or now_ms)
         has_run = next_run(plan.ticks.when, plan.since_ms) <= now_ms
         plan.unchecked_ms = now_ms
-        # If the former ticks come back before their replacement has had a run, they go on where they stopped.
+        # If the former ticks come back before their replacement has had a run, they resume where they were.
         if former is not None and not has_run:
             former_ticks, checked_ms = former
             if former_ticks == ticks:

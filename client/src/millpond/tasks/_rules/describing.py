@@ -15,14 +15,14 @@ from msgspec import json
 from millpond._jobs.call import TaskCall, digest_of_order, order_value_of
 from millpond._jobs.history import JobHistory
 from millpond._jobs.owner.commands import Members, ReadMembers
-from millpond._jobs.owner.ordering import Line
+from millpond._jobs.owner.ordering import Fifo
 from millpond._jobs.owner.records import owned_of
 from millpond._jobs.owner.steps import MEMBERS_PER_CHUNK
 from millpond._jobs.status import JobInfo, Progress, Status, View, info_of, time_of
 from millpond.tasks._rules.awaited import with_children
 from millpond.tasks._rules.declared import declared_tasks
 from millpond.tasks._rules.owner_client import ask, ask_all, read_history
-from millpond.tasks._rules.pauses import read_line
+from millpond.tasks._rules.pauses import read_fifo
 from millpond.tasks._rules.port import Port
 from millpond.tasks._rules.reasons import Reason, order_reason, own_reason, queue_reason
 from millpond.tasks._rules.running_steps import running_in, running_key
@@ -66,16 +66,16 @@ async def in_full(
 async def _with_reason(port: Port, view: View, info: JobInfo) -> JobInfo:
     call = view.status.call
     ticket = owned_of(view.status).ticket
-    line = None if ticket is None else await read_line(port, ticket.line)
-    if line is not None:
-        info = await _with_order(port, call, line, info)
+    fifo = None if ticket is None else await read_fifo(port, ticket.fifo)
+    if fifo is not None:
+        info = await _with_order(port, call, fifo, info)
     if view.status.keeps_place:
         why = "It keeps its place, so later jobs with its order value wait until it is retried or skipped."
         return dataclasses.replace(info, why=why)
     if info.is_final or info.state == "running":
         return info
-    if view.status.awaited_line or (ticket is not None and ticket.is_paused):
-        reason: Reason | None = order_reason(call, line)
+    if view.status.awaited_fifo or (ticket is not None and ticket.is_paused):
+        reason: Reason | None = order_reason(call, fifo)
     else:
         reason = own_reason(view, info, port.now_ms())
     if reason is None:
@@ -90,18 +90,18 @@ async def _with_reason(port: Port, view: View, info: JobInfo) -> JobInfo:
     return dataclasses.replace(info, waits_for=reason.waits_for, why=why)
 
 
-async def _with_order(port: Port, call: TaskCall, line: Line, info: JobInfo) -> JobInfo:
-    """Add what a job's line says. The call has only a digest of its value, so the task's template is used."""
-    value = call.pause_label if line.label is None else line.label
+async def _with_order(port: Port, call: TaskCall, fifo: Fifo, info: JobInfo) -> JobInfo:
+    """Add what a job's FIFO says. The call has only a digest of its value, so the task's template is used."""
+    value = call.pause_label if fifo.label is None else fifo.label
     for task in await declared_tasks(port) if value is None else ():
         with suppress(InvalidArguments):
             is_own_task = call.task in (task.name, *task.aliases)
             filled = order_value_of(task, bytes(call.arguments)) if is_own_task else None
             if filled is not None and digest_of_order(filled) == call.order:
                 value = filled
-    blocked_by = None if line.job in ("", call.id) else line.job
+    blocked_by = None if fifo.job in ("", call.id) else fifo.job
     return dataclasses.replace(
-        info, order=value, is_order_paused=line.label is not None, blocked_by=blocked_by
+        info, order=value, is_order_paused=fifo.label is not None, blocked_by=blocked_by
     )
 
 

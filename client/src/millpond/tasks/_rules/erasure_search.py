@@ -28,7 +28,7 @@ from millpond._jobs.status import Status, decode_status
 from millpond.tasks._rules.leftovers import REJECTED_JOB, UNREAD_MESSAGE
 from millpond.tasks._rules.schedules import decode_schedule
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.jobs import LINE, NO_MESSAGE
+from millpond.wire.jobs import FIFO, NO_MESSAGE
 
 _PARTS: Final = ("steps", "slot", "step", "signals", "inbox", "message", "sent")
 """The kinds of a history's keys, whose second part is the run. Groups have only ids, and stay."""
@@ -205,7 +205,7 @@ class Search:
             if self.finds_all:
                 self.schedules.add(rest)
                 yield key, ""
-        elif key.startswith(LINE) and rest.partition(":")[0] in self._orders:
+        elif key.startswith(FIFO) and rest.partition(":")[0] in self._orders:
             yield key, ""
 
     def _see_status(self, status: Status) -> bool:

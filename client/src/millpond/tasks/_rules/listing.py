@@ -32,7 +32,7 @@ from millpond.wire.errors import InvalidConfig
 
 LIST_MAX: Final = 10_000
 """The most jobs of one list. `before` gives the next ones."""
-LETTERS_READ_MAX: Final = 1000
+DEAD_LETTERS_READ_MAX: Final = 1000
 """Up to this many dead letters, a list of failed jobs reads them all and asks no catalog."""
 FIND_TOGETHER: Final = 50
 """How many dead letters a list searches for at once."""
@@ -122,11 +122,11 @@ async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str 
     The numbers can differ. A catalog lacks a job that its queue has given up by itself, and keeps a job whose
     dead letter was purged.
     """
-    letters = sum([(await port.count(lane))["dead"] for lane in lanes])
-    if letters <= LETTERS_READ_MAX:
+    dead_letters = sum([(await port.count(lane))["dead"] for lane in lanes])
+    if dead_letters <= DEAD_LETTERS_READ_MAX:
         return False
     known = (await _count_in_catalogs(port, Selection(("failed",), queue=queue)))["failed"]
-    return known == letters
+    return known == dead_letters
 
 
 class _Newest:

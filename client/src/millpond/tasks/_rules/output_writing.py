@@ -210,7 +210,7 @@ class OutputWriter:
 
         The body's own branch runs in a fixed order, so its place tells. The order of other branches can
         differ from pass to pass, so there the value has to tell. So it has behind a step that a deploy has
-        added, which is a new place, and before a removed one, where the place goes on.
+        added, which is a new place, and before a removed one, where the place continues.
         """
         is_of_body = item.after is not None
         is_passed = item.after in self._passed and not self.is_removed(self._passed[item.after])

@@ -2,7 +2,7 @@
 for.
 
 A rule for a wait only says how that wait has ended. The caller stores the outcome when it hands that outcome
-to the body, so that the history has the body's order (rule J11). A pass goes on only while its delivery has
+to the body, so that the history has the body's order (rule J11). A pass continues only while its delivery has
 the job (rule J4).
 
 `tasks._steps` makes one `Pass` for each run of a body, and calls it for each step.
@@ -133,7 +133,7 @@ class Pass:
         self._stored_steps = 0
         """How many steps the history had when it was loaded."""
         self._has_undone_steps = False
-        """Whether an earlier pass has gone on from a JobCancelled. A retry of such a job only
+        """Whether an earlier pass has continued past a JobCancelled. A retry of such a job only
         undoes steps.
         """
         self._waiting: dict[str, Entry] = {}
@@ -372,7 +372,7 @@ class Pass:
         self.pending.append(replace(entry, index=self._latest_expiry))
 
     def bind(self, names: Iterable[str]) -> None:
-        """Make the held failures of these steps final, since the body has gone on from them."""
+        """Make the held failures of these steps final, since the body has continued past them."""
         for name in names:
             held = self.failures.get(name)
             if held is not None:
@@ -576,7 +576,7 @@ class Pass:
         """Return the outcome of a wait for something that happened at this time."""
         return replace(entry, state="done", at_ms=max(entry.started_ms, at_ms), error=None, again=())
 
-    # Each rule returns how its wait has ended, or None if it goes on. It can be called again.
+    # Each rule returns how its wait has ended, or None if it continues. It can be called again.
 
     async def sleep(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
         now_ms = self._now_ms(jobs)
@@ -685,8 +685,8 @@ class Pass:
             if self._latest.is_overfull:
                 raise history_too_large()
             await children.enqueue(jobs, self._call, entry, calls, unfinished, is_new=is_new)
-            may_wait_in_line = not is_new or any(call.order for call in calls)
-            if self._call.holds_order and may_wait_in_line:
+            may_wait_in_fifo = not is_new or any(call.order for call in calls)
+            if self._call.holds_order and may_wait_in_fifo:
                 awaited = deadlocks.awaited_children(self.history, entry, self._now_ms(jobs))
                 await deadlocks.resolve(jobs.port, self._call.id, awaited)
             if is_overdue:  # only the ends of the cancelled children wake the job now

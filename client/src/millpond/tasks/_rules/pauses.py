@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from millpond._jobs.call import LABEL_CHARACTERS_MAX, digest_of_order, lent_line
-from millpond._jobs.owner.commands import ListPaused, PausedLines, SetPaused, Skip
-from millpond._jobs.owner.ordering import Line, decode_line
+from millpond._jobs.call import LABEL_CHARACTERS_MAX, digest_of_order, lent_fifo
+from millpond._jobs.owner.commands import ListPaused, PausedFifos, SetPaused, Skip
+from millpond._jobs.owner.ordering import Fifo, decode_fifo
 from millpond._jobs.owner.records import owned_of
 from millpond.tasks._rules.owner_client import ask, read_status
 from millpond.tasks._rules.port import Port
 from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import InvalidConfig
-from millpond.wire.jobs import LINE
+from millpond.wire.jobs import FIFO
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,36 +27,36 @@ class PausedOrder(AsDict):
     """Whether `pause` was called for the value. A retry of the failed job does not lift such a pause."""
 
 
-def _line_name(order: str) -> str:
+def _fifo_name(order: str) -> str:
     if not isinstance(order, str):
         raise InvalidConfig(key="order", reason=f"must be the filled-in template as a string, not {order!r}")
     return digest_of_order(order)
 
 
-async def read_line(port: Port, name: str) -> Line | None:
-    """Return a line, unless it is empty and not paused."""
-    (stored,) = await port.get([LINE + name])
-    return None if stored.value is None else decode_line(stored.value)
+async def read_fifo(port: Port, name: str) -> Fifo | None:
+    """Return a FIFO, unless it is empty and not paused."""
+    (stored,) = await port.get([FIFO + name])
+    return None if stored.value is None else decode_fifo(stored.value)
 
 
 async def pause_order(port: Port, order: str) -> None:
     """Pause a value."""
-    await ask(port, SetPaused(_line_name(order), order[:LABEL_CHARACTERS_MAX]))
+    await ask(port, SetPaused(_fifo_name(order), order[:LABEL_CHARACTERS_MAX]))
 
 
 async def resume_order(port: Port, order: str) -> PausedOrder | None:
     """Lift a value's requested pause, or else skip the failed job that holds it. Returns the state before."""
-    line = await read_line(port, name := _line_name(order))
-    is_requested = line is not None and line.paused_label is not None
+    fifo = await read_fifo(port, name := _fifo_name(order))
+    is_requested = fifo is not None and fifo.paused_label is not None
     skips: list[Skip] = []
     seen = {""}  # the reads are no snapshot, and could lead in a circle
     # A failed child may run within its ancestor's turn.
-    while line is not None and line.job not in seen:
-        seen.add(line.job)
-        status = await read_status(port, line.job)  # the line may not have heard of a failure yet
+    while fifo is not None and fifo.job not in seen:
+        seen.add(fifo.job)
+        status = await read_status(port, fifo.job)  # the FIFO may not show a failure yet
         if status is not None and status.keeps_place:
-            skips.append(Skip(line.job, line.first, owned_of(status).retries))
-        line = await read_line(port, lent_line(name, line.job))
+            skips.append(Skip(fifo.job, fifo.first, owned_of(status).retries))
+        fifo = await read_fifo(port, lent_fifo(name, fifo.job))
     for skip in () if is_requested else reversed(skips):
         await ask(port, skip)
     await ask(port, SetPaused(name, None))  # even if it is not paused, so that permissions are checked
@@ -71,18 +71,18 @@ async def paused_orders(port: Port, limit: int) -> list[PausedOrder]:
         raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit!r}")
     found: dict[str, PausedOrder] = {}
     for owner in await port.owners():
-        page = PausedLines(("",), has_more=True)
+        page = PausedFifos(("",), has_more=True)
         while page.has_more and len(found) < limit:
-            answer = await ask(port, ListPaused(owner, page.lines[-1]))
-            assert isinstance(answer, PausedLines), "any other answer is a refusal"
+            answer = await ask(port, ListPaused(owner, page.fifos[-1]))
+            assert isinstance(answer, PausedFifos), "any other answer is a refusal"
             page = answer
             for name, stored in zip(
-                page.lines, await port.get([LINE + it for it in page.lines]), strict=True
+                page.fifos, await port.get([FIFO + it for it in page.fifos]), strict=True
             ):
-                if stored.value is not None and (line := decode_line(stored.value)).label is not None:
+                if stored.value is not None and (fifo := decode_fifo(stored.value)).label is not None:
                     found[name] = PausedOrder(
-                        order=line.label,
-                        failed_job=None if line.failed_label is None else line.job,
-                        is_requested=line.paused_label is not None,
+                        order=fifo.label,
+                        failed_job=None if fifo.failed_label is None else fifo.job,
+                        is_requested=fifo.paused_label is not None,
                     )
     return sorted(found.values(), key=lambda paused: paused.order)[:limit]

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond._core.wording import counted, duration
 from millpond._jobs.backend_types import Found
 from millpond._jobs.call import Pause, TaskCall, queue_of
-from millpond._jobs.owner.ordering import Line
+from millpond._jobs.owner.ordering import Fifo
 from millpond._jobs.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond.tasks._rules.port import QueueConditions
 
@@ -30,14 +30,14 @@ class Reason(NamedTuple):
     why: str
 
 
-def order_reason(call: TaskCall, line: Line | None) -> Reason:
-    """Return whom a job waits for in its line."""
-    first = call.id if line is None else line.job
-    if line is not None and line.failed_label is not None and first != call.id:
-        why = f"Its order value {line.label!r} is paused, because job {first} has failed."
+def order_reason(call: TaskCall, fifo: Fifo | None) -> Reason:
+    """Return whom a job waits for in its FIFO."""
+    first = call.id if fifo is None else fifo.job
+    if fifo is not None and fifo.failed_label is not None and first != call.id:
+        why = f"Its order value {fifo.label!r} is paused, because job {first} has failed."
         return Reason("order", f"{why} Retry that job, or skip it by resuming the value.")
-    if line is not None and line.paused_label is not None:
-        return Reason("order", f"Its order value {line.label!r} is paused until it is resumed.")
+    if fifo is not None and fifo.paused_label is not None:
+        return Reason("order", f"Its order value {fifo.label!r} is paused until it is resumed.")
     if first == call.id:
         return Reason("turn", "It is next in its order, and about to enter its queue.")
     return Reason("order", f"It waits for job {first}, and for any other earlier job with its order value.")

@@ -288,7 +288,7 @@ async def _drop(port: Port, name: str, queue: str, token: str) -> None:
         return encode(entries)
 
     await update(port, _index_key(name), without)
-    with suppress(Forbidden):  # the tick of another principal goes on, and makes no jobs
+    with suppress(Forbidden):  # the tick of another principal continues, and makes no jobs
         await port.unschedule(queue, f"schedule-{token}")
 
 

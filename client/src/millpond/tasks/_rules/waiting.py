@@ -25,7 +25,7 @@ one repeats.
 """
 OUTAGE_MS: Final = 60_000
 """How long a caller that waits without a timeout keeps trying while the cluster does not answer."""
-LETTERS_PER_SEARCH: Final = 100
+DEAD_LETTERS_PER_SEARCH: Final = 100
 """Reading this many dead letters costs about as much as searching a queue for one job."""
 
 
@@ -132,7 +132,7 @@ async def wait_for_all(
     """
     since_ms = jobs.port.now_ms() if since_ms is None else since_ms
     ended: dict[str, Status] = {}
-    letters = _DeadLetters(jobs.port, ids)
+    dead_letters = _DeadLetters(jobs.port, ids)
     for start in range(0, len(ids), TOGETHER):
         left = list(ids[start : start + TOGETHER])
         while left:
@@ -144,15 +144,15 @@ async def wait_for_all(
                 if status is None or not status.is_final:
                     continue
                 is_past_keep = collects and status.is_forgotten(earlier_now_ms(jobs.port))
-                may_be_redriven = status.depends_on_message and not letters.has(status)
+                may_be_redriven = status.depends_on_message and not dead_letters.has(status)
                 stays_ended = status.phase == "done" or is_past_keep or (collects and not may_be_redriven)
                 if stays_ended and not status.is_forgotten(since_ms - max(0, jobs.port.skew_ms())):
                     ended[job] = status
                 else:
                     doubtful[job] = status
             left = [job for job in left if job not in ended]
-            if collects and await letters.search(doubtful.values()):
-                continue  # a status counts only if it was read after its letter
+            if collects and await dead_letters.search(doubtful.values()):
+                continue  # a status counts only if it was read after its dead letter
 
             awaited = list(doubtful) or left[-1:]
             if not collects:
@@ -183,7 +183,7 @@ class _DeadLetters:
 
     async def search(self, statuses: Collection[Status]) -> bool:
         """Read the dead letters of the failed jobs among these, for as long as that is cheaper than searching
-        for each job. It looks for each job once. Returns whether it has found new letters.
+        for each job. It looks for each job once. Returns whether it has found new dead letters.
         """
         known = len(self._keys)
         calls = [it.call for it in statuses if it.phase == "failed" and it.call.id not in self._searched]
@@ -195,8 +195,8 @@ class _DeadLetters:
 
     async def _read(self, lane: str, wanted: set[str]) -> None:
         cursor = None
-        passed = 5 * LETTERS_PER_SEARCH  # the cost of a page, which few jobs are not worth
-        while passed < LETTERS_PER_SEARCH * len(wanted):
+        passed = 5 * DEAD_LETTERS_PER_SEARCH  # the cost of a page, which few jobs are not worth
+        while passed < DEAD_LETTERS_PER_SEARCH * len(wanted):
             found, _, cursor = await self._port.page(lane, "dead", cursor)
             calls = [call for call in map(call_in, found) if call is not None and call.id in self._unseen]
             self._keys.update(call.message_key for call in calls)

@@ -11,7 +11,8 @@ The terms of this package:
 - A *turn* is an outcome's number in the order in which the body has got the outcomes. An iteration of the
   event loop is always called a turn *of the loop*.
 - A *branch* is a thread or an asyncio task of the body.
-- A failure is *held* until the body goes on from it. Then it is *final*.
+- A failure is *held* until the body *continues past* it: catches it, and makes a further call. Then it is
+  *final*.
 - A *rule* is a coroutine of `tasks._rules.passes.Pass`, which may ask the job's owner.
 
 The modules, from the outside in:

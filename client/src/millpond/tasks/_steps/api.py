@@ -5,7 +5,7 @@ asyncio task. Both then run the same coroutine of that `StepCall`, and `results`
 value or an exception.
 
 A wrong use that no retry could fix, such as a step within a step, does not raise in the body. It ends the
-pass with `Stop("fail")`, so that the body cannot catch it and go on.
+pass with `Stop("fail")`, so that the body cannot catch it and continue.
 
 `make docs` copies the docstring of each coroutine here from its blocking method. Edit that one.
 """

@@ -49,12 +49,12 @@ from millpond.wire.errors import InvalidArguments
 T = TypeVar("T")
 
 Rule: TypeAlias = Callable[[Jobs], Awaitable[Entry | None]]
-"""Checks a wait. Returns how the wait has ended, or None if it goes on."""
+"""Checks a wait. Returns how the wait has ended, or None if it continues."""
 
 CATCH_UP_POLL_SECONDS: Final = 0.02
 UNRUNNABLE_SHARE: Final = 0.1
 """A new call waits for busy branches for BRANCH_SECONDS, plus this share of the time for which its job has
-been unrunnable. So a job whose branches are only slow goes on in a later pass.
+been unrunnable. So a job whose branches are only slow continues in a later pass.
 """
 
 
@@ -63,7 +63,7 @@ Others: TypeAlias = Literal["idle", "at locks", "busy"]
 
 
 class _NotCancelled(Exception):
-    """Nothing cancels a call this time, and no pass has gone on from its cancellation. So it begins anew."""
+    """Nothing cancels a call this time, and no pass has continued past its cancellation. So it runs again."""
 
 
 class Ran(NamedTuple):
@@ -145,7 +145,7 @@ class Branch(Protocol):
 
     async def let_failures_spread(self) -> None:
         """Give the failure of another branch time to end the body. Only after that does a new call show that
-        the body has gone on from the failure.
+        the body has continued past the failure.
         """
 
     def unseen_errors(self, code: object, branches: list[object], /) -> Iterable[BaseException]:
@@ -181,7 +181,7 @@ class Branch(Protocol):
         """Before a new step: wait until the stored expiries and changes are repeated."""
 
     async def keep_expiries(self, name: str) -> None:
-        """Let the next write store the new expiries, since the body goes on from them to this step."""
+        """Let the next write store the new expiries, since the body continues past them to this step."""
 
     async def describe_cancellation(self) -> Cancellation:
         """Describe the cancellation that has just reached this task."""
@@ -339,7 +339,7 @@ class StepCall:
         stepper = self.stepper
         try:
             await self.branch.repeat_cancellation(known)
-        except BaseException:  # the cancellation, which is final once the body goes on
+        except BaseException:  # the cancellation, which is final once the body continues
             if known.state == "held":
                 stepper.failures.note_cancellation(known)
             raise
@@ -357,7 +357,7 @@ class StepCall:
     async def _after_cancelled_repeat(self, known: Entry) -> None:
         """Handle a call that is cancelled although it has a stored outcome.
 
-        If no earlier pass can have gone on from that outcome, the cancellation replaces it. Otherwise this
+        If no earlier pass can have continued past that outcome, the cancellation replaces it. Otherwise this
         pass has diverged from the earlier one.
         """
         # The body gets a wait's outcome before that is stored, and a function's result only after.
@@ -382,7 +382,7 @@ class StepCall:
     async def _get_anew(
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], waiting: Entry | None, caught: list[str]
     ) -> Outcome:
-        """Get the outcome of a step that has none. By this call the body goes on from the timeouts that have
+        """Get the outcome of a step that has none. With it, the body continues past the timeouts that have
         expired, and from the `caught` failures, so these become final first.
         """
         stepper = self.stepper
@@ -401,7 +401,7 @@ class StepCall:
                 await branch.settle_timeouts()
             if not (stepper.path.is_past_stored or is_added or self.name in self._rules.history.steps):
                 await self._keep_to_path()
-            await self.go_on_from(caught)
+            await self.continue_past(caught)
             return await anew(waiting)
         except BaseException as error:  # only a cancellation is noted, and all are re-raised
             if branch.is_cancellation(error):
@@ -410,7 +410,7 @@ class StepCall:
         finally:
             stepper.order.insertions.discard(self.name)
 
-    async def go_on_from(self, caught: list[str]) -> None:
+    async def continue_past(self, caught: list[str]) -> None:
         """Make the timeouts that have expired final, and the `caught` failures."""
         stepper = self.stepper
         await self.branch.keep_expiries(self.name)
@@ -531,7 +531,8 @@ class StepCall:
         error = Raised("CancelledError", "the body has cancelled this call")
         entry = self._stamped(self._entry("held", error=error))
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
-        if self._unseen_result is not None:  # the result counts unless the body goes on from the cancellation
+        # The result counts unless the body continues past the cancellation.
+        if self._unseen_result is not None:
             self._add(replace(entry, has_result=True, **self._unseen_result._asdict()))
         elif self.kind == "step" and not unseen_turn:  # or the function would run again after later outcomes
             self._add(entry)
@@ -600,7 +601,7 @@ class StepCall:
                 if outcome is not None:
                     self.stepper.order.deliver(turn)
                     return outcome
-                self.stepper.order.skip(turn)  # another branch has taken the message, so the wait goes on
+                self.stepper.order.skip(turn)  # another branch has taken the message, so the wait continues
         if self.kind == "jobs" and self._rules.has_begun_wait(self.name):
             await self._until_children_have_stopped(rule)
         return await self._raise_job_cancelled()

@@ -156,7 +156,7 @@ class Emitter:
             step = self._step_of_caller(has_context=has_context)
             if (
                 not step and stepper.stop is not None
-            ):  # the body is only unwinding, and goes on in a later pass
+            ):  # the body is only unwinding, and continues in a later pass
                 return False
             if not step and stepper.is_over:
                 raise InvalidRequest(reason="emit is only for the task's function, which has ended")

@@ -5,7 +5,7 @@ stored with the next new call, since only then can anything follow from it. A la
 at the same place, at once, and lets no other timer overtake a stored outcome.
 
 If the timer is gone, the job stops unless the body takes the stored path all the same. A *pause* is exempt: a
-sleep after which its task has gone on. Deploys remove those, and most of them decide nothing.
+sleep after which its task has continued. Deploys remove those, and most of them decide nothing.
 
 A timer is known by its length, so it may move to another function. If its length has changed, a timer of the
 same kind fires after a second. A heartbeat beside a step repeats all its beats in each pass.
@@ -75,7 +75,7 @@ class Expiries:
         """The name of the timer to which the body is reacting, if any."""
         self._unstored: list[_Fired] = []
         self._held: dict[asyncio.Task[Any], Entry] = {}
-        """By task: its latest stored expiry, while only other branches have gone on since."""
+        """By task: its latest stored expiry, while only other branches have continued since."""
         self._paces_s: dict[int, float] | None = None
         self._missed: set[str] = set()
         """The names for which a repeat has waited in vain, and their kinds. No repeat waits again."""
@@ -132,7 +132,7 @@ class Expiries:
         try:
             timer.fire()
             self._changed_at = loop_time()
-            await asyncio.sleep(0)  # the task that has slept goes on, or ends
+            await asyncio.sleep(0)  # the task that has slept continues, or ends
             is_pause = self.timers.is_sleep(timer) and timer.task is not None and not timer.task.done()
             self._note(_Fired(replace(entry, kind="sleep" if is_pause else "step"), expiry, timer.task))
             await let_others_run()

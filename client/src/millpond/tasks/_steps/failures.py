@@ -1,10 +1,10 @@
-"""Decides when the failure of a step is final: once the body has caught it and gone on (rule J11).
+"""Decides when the failure of a step is final: once the body has caught it and continued (rule J11).
 
 A failure is *held* at first. A later pass gets it too, but if the attempt ends with an error, the step runs
 again. Before any new call, all failures that the body may have seen become final, since that call may undo
 something because of them. In doubt a failure is final, which can cost a retry but never a wrong result.
 
-A pool of threads goes on with its *items* whatever has happened to one of them. So an item's first call
+A pool of threads continues with its *items* whatever has happened to one of them. So an item's first call
 *spares* a failure that still lies in its pool, or one of the same function, and its later calls spare the
 failures of all other items. The body's end decides about spared failures.
 

@@ -29,7 +29,7 @@ async def prepare_send(call: StepCall, note: Note) -> None:
             _stop(call, note, f"an earlier pass has gone on to the step {ahead.name!r} without it")
         await _let_others_send(call, note)
         stepper.has_news = True
-    await call.go_on_from(caught)
+    await call.continue_past(caught)
     note.is_repeatable = True
     sends.store(note)
     await call.branch.ask(stepper.rules.flush)

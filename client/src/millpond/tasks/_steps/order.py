@@ -73,7 +73,7 @@ class Order:
         return has_outcome or self._has_changing_tries
 
     def is_confirmed(self, turn: int) -> bool:
-        """Whether an earlier pass has gone on from this outcome. Going on from a later one shows that too,
+        """Whether an earlier pass has continued past this outcome. Passing a later one shows that too,
         unless that one's call was alone: a deploy may have added it in front.
         """
         return turn <= self._confirmed or turn in self._afters

@@ -1,6 +1,6 @@
 """What a body gets in place of a value that is not stored. Any use of it stops the job, and says why.
 
-So a step may return anything as long as the body ignores it, and no body goes on with a wrong value.
+So a step may return anything as long as the body ignores it, and no body continues with a wrong value.
 `results` makes placeholders for results, and `errors` for the parts of an exception.
 """
 

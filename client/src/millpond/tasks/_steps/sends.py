@@ -89,7 +89,7 @@ class Once:
         self.note = keep
         """Notes the answer. Call it only once the send has taken effect."""
         self.note_at_pause = keep
-        """Notes an answer that only counts if the pass goes on to a wait."""
+        """Notes an answer that only counts if the pass continues to a wait."""
         self.note_failure: Callable[[], object] = bool
         """Notes that the send may not have taken effect, so that another try of the body gets the same ID."""
         self.id = ""

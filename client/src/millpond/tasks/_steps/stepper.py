@@ -1,7 +1,7 @@
 """What all calls of one pass share: its rules, its way to the backend, and why it ends early.
 
 A pass ends early by `Stepper.end`, which records a `Stop` and raises Suspended in the calling branch. Every
-later call raises Suspended too, so a body that catches it cannot go on. No error of the backend reaches the
+later call raises Suspended too, so a body that catches it cannot proceed. No error of the backend reaches the
 body.
 
 `context.Current` makes a `Stepper` at a job's first step. `body` tells it when the body has ended, and turns
@@ -170,8 +170,8 @@ class Stepper:
         self.has_threads = self.call.has_threads
         """Whether the body is known to call steps in a thread other than its own."""
         self.divergence: str | None = None
-        """Set if this pass has cancelled a call from whose outcome an earlier pass went on. The body must
-        then not go on, and this text says why.
+        """Set if this pass has cancelled a call from whose outcome an earlier pass continued. The body must
+        then not continue, and this text says why.
         """
         self.unrepeated: dict[int, Entry] = {}
         """The stored expiries of timeouts that this pass has not repeated, by their numbers."""
@@ -514,7 +514,7 @@ class Stepper:
 
     def let_go(self) -> None:
         """After the attempt: cut the references that lead back here or to the job, unless something still
-        goes on. The pass is then freed at once, which costs far less than a garbage collection.
+        continues. The pass is then freed at once, which costs far less than a garbage collection.
         """
         if self.is_given_up:  # a rule may still run, and ends only if it sees the cancellation
             return

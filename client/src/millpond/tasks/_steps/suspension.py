@@ -1,6 +1,6 @@
 """Decides when the asyncio tasks of a job that wait in steps end their pass.
 
-While other branches run steps, a wait goes on within the pass, and ends on time. When no branch runs a step,
+While other branches run steps, a wait stays within the pass, and ends on time. When no branch runs a step,
 the pass ends.
 
 A branch that is busy outside steps gets some time first. Nobody can tell whether it is only the reader of a
@@ -33,7 +33,7 @@ NEXT_PASS_MS: Final = 5000
 NEXT_PASS_FACTOR: Final = 3
 """That pass is planned this many times as far ahead as the job has waited so far, if that is later."""
 NEWS_SECONDS: Final = 1.0
-"""How often a pass that goes on asks the job's owner for signals, messages and children."""
+"""How often a pass that continues asks the job's owner for signals, messages and children."""
 POLL_SECONDS: Final = 0.01
 
 _log: Final = logging.getLogger("millpond")
@@ -122,7 +122,7 @@ class Suspension:
                 future.set_result(None)
 
     async def _watch_until_idle(self) -> None:
-        """The helper: wake the calls whose waits may be over, and end the pass when nothing else goes on."""
+        """The helper: wake the calls whose waits may be over, and end the pass when nothing else runs."""
         stepper = self._stepper
         activity = self._stepper.activity
         changes = -1
@@ -184,7 +184,7 @@ class Suspension:
         """End the pass, unless a busy branch still deserves time. No call has been active for `quiet_s`."""
         stepper = self._stepper
         awaits_people = any(wait.kind in ("signal", "message") for wait in list(stepper.rules.waits.values()))
-        # A task at a lock may be waiting for a branch that sleeps, and then goes on in the next pass. So it
+        # A task at a lock may be waiting for a branch that sleeps, and then continues in the next pass. So it
         # counts as busy only if the job waits for a signal or a message, which that task may have to ask for.
         branch = busy.any if awaits_people else busy.beside_locks
         self._reject_timeouts(has_busy_branch=branch is not None)

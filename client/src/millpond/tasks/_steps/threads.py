@@ -119,7 +119,7 @@ class ThreadBranch:
 
     async def until_maybe_over(self, name: str) -> None:
         stepper = self._stepper
-        if not self._may_block():  # no other thread can go on meanwhile, so the pass ends at once
+        if not self._may_block():  # no other thread can continue meanwhile, so the pass ends at once
             stepper.suspend()
         keep_open_s = QUIET_SECONDS
         if stepper.call.has_threads:  # an earlier pass has ended too soon for a thread, so allow more time

@@ -10,7 +10,7 @@ The job fails if a refund may not have run:
 - A branch is cancelled or left behind in `undoing()`, or is still busy ten seconds after the body's end.
 - The body continues as another task.
 
-`retry()` without `from_step` does not lift the cancellation; the job only goes on undoing.
+`retry()` without `from_step` does not lift the cancellation; the job only continues undoing.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Each job keeps its handler, which gets a *seat* here and passes three stages:
 `tasks._rules.gathering` has the decisions. `dispatch` makes a `BulkLane` for each lane, and runs the
 function.
 
-An item that does not fit its type is left out, and waits for another release. A call goes on unless all its
+An item that does not fit its type is left out, and waits for another release. A call continues unless all its
 jobs are cancelled. If the worker dies, each job that it held can count a lost attempt; after two such deaths,
 a job gets a call of its own. So it does after a call that was past its time limit when its worker ended.
 """
@@ -127,7 +127,7 @@ class BulkLane:
         self._adjust()
 
     def close(self) -> None:
-        """Begin no more calls, and turn away the jobs that wait for one. Calls that have begun go on."""
+        """Begin no more calls, and turn away the jobs that wait for one. Calls that have begun continue."""
         self._is_closed = True
         for task, gathering in self._gatherings.items():
             self._starters[task].cancel()
@@ -160,7 +160,7 @@ class BulkLane:
 
     async def _start_calls(self, task: BulkTask[Any, Any]) -> None:
         """Start a task's calls as they become due. The jobs of a call are chosen only when it has its places,
-        so a call that has to wait goes on filling.
+        so a call that has to wait continues filling.
         """
         gathering = self._gatherings[task]
         while True:

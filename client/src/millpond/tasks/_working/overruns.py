@@ -1,4 +1,4 @@
-"""Waits for bodies that go on after they were told to stop: threads, and coroutines that resist cancellation.
+"""Waits for bodies that still run after a request to stop: threads, and coroutines that resist cancellation.
 
 The job of such a body keeps its lease, and so its slot and its unique key, until the body has really ended.
 That may be after its worker has stopped.
@@ -51,7 +51,7 @@ class Overruns:
         """Wait until a body has ended, or until its worker has to end. `is_last`: the grace period is over.
 
         A body that is far past its time limit is marked as stuck. A worker that stops does not wait for a
-        stuck body. The call of a bulk task has no `message`. With `gives_up`, a worker that goes on waits
+        stuck body. The call of a bulk task has no `message`. With `gives_up`, a worker that continues waits
         only as long again. Returns whether it has given up.
         """
         stuck_after_s = max(self._grace_s, STUCK_SECONDS_MIN)

@@ -23,7 +23,7 @@ class Stopping:
     @cached_property
     def flag(self) -> str:
         """The path of the file that exists once the worker is stopping."""
-        # Without a temporary directory there is no file, and the pool's jobs go on until the grace is over.
+        # Without a temporary directory there is no file, and the pool's jobs run until the grace is over.
         directory = os.devnull
         with suppress(OSError):
             directory = tempfile.gettempdir()

@@ -8,11 +8,11 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, TaskCall
-from millpond._jobs.owner.ordering import _decode_link, decode_line
+from millpond._jobs.owner.ordering import _decode_link, decode_fifo
 from millpond.errors import InvalidRequest, QueueFull, RecordTooLarge
 from millpond.tasks import App, TaskAdmin
 from millpond.tasks._rules.batches import enqueue_batch, plan
-from millpond.wire.jobs import LINE
+from millpond.wire.jobs import FIFO
 from millpond_broker.jobs.lanes import Lanes
 from tests.sim.cluster.script import leaders, play
 
@@ -35,10 +35,10 @@ async def enqueue_ordered(tasks, orders, name="", **fields):
     return [job.id for job in enqueued]
 
 
-async def jobs_in_line(client, order):
+async def jobs_in_fifo(client, order):
     async with client.consumer(STATE, start="beginning", stop="end") as consumer:
         keys = {record.key.decode(): record.value async for record in consumer}
-    jobs, ticket = [], decode_line(keys[LINE + order]).first
+    jobs, ticket = [], decode_fifo(keys[FIFO + order]).first
     while ticket:
         link = _decode_link(keys[f"ticket:{ticket}"])
         jobs.append(link.job)
@@ -54,7 +54,7 @@ def count_requests(tasks):
 
 
 @pytest.mark.parametrize("name", ["", "named"])
-def test_a_batch_joins_its_lines_in_order_with_one_request(name):
+def test_a_batch_joins_its_fifos_in_order_with_one_request(name):
     """Rule J21. Three values cannot all have the owner of the batch's jobs."""
 
     async def story(_world, client):
@@ -62,7 +62,7 @@ def test_a_batch_joins_its_lines_in_order_with_one_request(name):
             sizes = count_requests(tasks)
             ids = await enqueue_ordered(tasks, "abc" * 50, name)
             assert sizes == [150]
-            assert [await jobs_in_line(client, order) for order in "abc"] == [ids[at::3] for at in range(3)]
+            assert [await jobs_in_fifo(client, order) for order in "abc"] == [ids[at::3] for at in range(3)]
 
     play(story)
 
@@ -74,17 +74,17 @@ def test_below_the_feature_level_a_request_has_one_job_of_each_value():
             sizes = count_requests(tasks)
             ids = await enqueue_ordered(tasks, "aabab")
             assert sizes == [2, 2, 1]
-            assert await jobs_in_line(client, "a") == [ids[0], ids[1], ids[3]]
+            assert await jobs_in_fifo(client, "a") == [ids[0], ids[1], ids[3]]
 
     play(story, 1, 1)
 
 
-def test_jobs_with_different_owners_join_their_line_in_order():
+def test_jobs_with_different_owners_join_their_fifo_in_order():
     async def story(_world, client):
         async with TaskAdmin(client, "shop") as tasks:
             ids = [f"job-{number}" for number in range(30)]
             await tasks._jobs.enqueue_many([call(tasks, job, order="a") for job in ids], named=ids)
-            assert await jobs_in_line(client, "a") == ids
+            assert await jobs_in_fifo(client, "a") == ids
 
     play(story)
 
@@ -96,12 +96,12 @@ def test_a_batch_keeps_its_order_if_a_broker_dies_while_its_jobs_join(victim):
             await tasks._jobs.enqueue(call(tasks), is_named=True)
             assert victim in leaders(world, STATE)
             enqueueing = asyncio.ensure_future(enqueue_ordered(tasks, "abc" * 100, "named"))
-            while (await tasks._port.get([LINE + "a", LINE + "b", LINE + "c"])).count((None, 0)) == 3:
+            while (await tasks._port.get([FIFO + "a", FIFO + "b", FIFO + "c"])).count((None, 0)) == 3:
                 pass
             assert not enqueueing.done()
             world.hosts[victim].kill()
             ids = await enqueueing
-            assert [await jobs_in_line(client, order) for order in "abc"] == [ids[at::3] for at in range(3)]
+            assert [await jobs_in_fifo(client, order) for order in "abc"] == [ids[at::3] for at in range(3)]
 
     play(story)
 
