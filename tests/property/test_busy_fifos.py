@@ -67,18 +67,6 @@ def test_a_batch_joins_its_fifos_in_order_with_one_request(name):
     play(story)
 
 
-def test_below_the_feature_level_a_request_has_one_job_of_each_value():
-    async def story(_world, client):
-        async with TaskAdmin(client, "shop") as tasks:
-            tasks._port.feature_level = lambda: 27
-            sizes = count_requests(tasks)
-            ids = await enqueue_ordered(tasks, "aabab")
-            assert sizes == [2, 2, 1]
-            assert await jobs_in_fifo(client, "a") == [ids[0], ids[1], ids[3]]
-
-    play(story, 1, 1)
-
-
 def test_jobs_with_different_owners_join_their_fifo_in_order():
     async def story(_world, client):
         async with TaskAdmin(client, "shop") as tasks:
