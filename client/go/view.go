@@ -34,7 +34,7 @@ type view struct {
 }
 
 // previousLevel is the feature level of the previous release, and the lowest that this client works with.
-const previousLevel = 27
+const previousLevel = 28
 
 // partitionID names a partition. A topic that is made anew has another id.
 type partitionID struct {

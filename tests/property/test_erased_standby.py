@@ -11,7 +11,7 @@ import pytest
 import millpond
 from millpond import mirror
 from millpond.errors import ErasureIncomplete, MillpondError
-from millpond.wire.feature_levels import ERASURES_LEVEL, FEATURE_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.queues import coordinator
 from tests.sim.cluster.calls import client_address_of
 from tests.sim.cluster.nemesis import PROCESSES, Mix, Nemesis
@@ -156,20 +156,6 @@ def test_a_partition_that_had_no_leader_at_the_erase_keeps_the_later_records_of_
             assert site.secrets() == {b"secret-00001"}
 
     play(scenario)
-
-
-def test_a_standby_that_is_too_old_to_erase_gets_a_new_copy():
-    async def scenario(world, client):
-        site = Site(world, brokers=1)
-        await fill(client)
-        async with await site.connect(level=ERASURES_LEVEL - 1) as standby:
-            site.start_mirror()
-            await site.settled(standby)
-            await client.admin.erase("events", keys=[b"ann"])
-            await site.settled(standby)
-            assert await records(standby, "events") == await records(client, "events")
-
-    play(scenario, brokers=1, voters=1)
 
 
 @pytest.mark.parametrize("is_erased_first", [False, True], ids=["as a standby", "before its return"])

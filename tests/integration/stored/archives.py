@@ -60,6 +60,8 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
     for name, value in expected.get("queue_settings", {}).items():
         (queue,) = await client.admin.list_queues("altered")
         assert getattr(queue.settings, name) == value
+    if "customers" in expected:
+        await check_customers(client, **expected["customers"])
     if "table" in expected:
         async with client.table("people", key_deserializer=bytes.decode) as table:
             assert sorted(table) == expected["table"]
@@ -76,3 +78,14 @@ async def check_deferred(client: Client, count: int) -> None:
         await message.ack()
         described = await client.admin.describe_queue("outage", "patient")
     assert (message.key, described.waiting) == (b"other", count + 1)
+
+
+async def check_customers(
+    client: Client, settings: dict[str, Any], paused: list[str], records: list[list[Any]]
+) -> None:
+    """An erased key is still gone, and a paused key is still paused."""
+    async with client.consumer("customers", stop="end") as consumer:
+        assert [[each.offset, each.key.decode()] async for each in consumer] == records
+    (queue,) = await client.admin.list_queues("customers")
+    assert {name: getattr(queue.settings, name) for name in settings} == settings
+    assert [key.decode() for key in await client.admin.paused_keys("customers", "hooks")] == paused

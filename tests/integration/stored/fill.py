@@ -107,7 +107,26 @@ def fill(client: Any) -> dict[str, Any]:
         client.admin.alter_topic("altered", config={"keys_max": 2})
         found["queue_settings"] = {"order": "key", "fair": "key"}
         client.admin.alter_queue("altered", "turns", **found["queue_settings"])
+    if hasattr(client.admin, "erase"):
+        found["customers"] = pause_and_erase(client)
     return found
+
+
+def pause_and_erase(client: Any) -> dict[str, Any]:
+    """Pause the key `ann` of an ordered queue, and erase `bob` from the middle of a batch."""
+    settings = {"order": "key", "on_dead": "pause", "depth_per_key": 5}
+    keys = [b"ann", b"bob", b"eve"] * 2
+    client.admin.create_topic("customers", partitions=1, config={"retention_ms": -1})
+    client.admin.alter_queue("customers", "hooks", **settings)
+    with client.producer() as producer:
+        producer.send_many("customers", keys, keys=keys)
+    client.admin.pause_queue("customers", "hooks", keys=[b"ann"])
+    client.admin.erase("customers", keys=[b"bob"])
+    return {
+        "settings": settings,
+        "paused": ["ann"],
+        "records": [[0, "ann"], [2, "eve"], [3, "ann"], [5, "eve"]],
+    }
 
 
 def fill_deferred(client: Any) -> int:

@@ -74,6 +74,12 @@ def begin_jobs(**place: Any) -> str:
                 for name in shop.LINE:
                     tasks["in_line"].using(id=name).enqueue(name)
                 wait_until(lambda: waits_in(shop.LINE[0], "open"))
+            if shop.HAS_SENDS:
+                for name in ("sending", "changing"):
+                    tasks[name].using(id=name).enqueue()
+                app.pause(order="closed")
+                tasks["paused"].using(id="paused").enqueue()
+                wait_until(lambda: waits_in("sending", "verified") and waits_in("changing", "paid"))
             for text in ("read", "unread"):
                 app.job("chatting").send_message("chat", text)
             wait_until(lambda: waits_in("cancelled", "never"))
@@ -84,6 +90,9 @@ def begin_jobs(**place: Any) -> str:
             worker.kill()
             worker.join()
         tasks["plain"].using(id="queued").enqueue("remind")
+        if shop.HAS_SENDS:
+            tasks["typed"].using(id="typed").enqueue(shop.DETAILS)
+            tasks["typed"].using(id="typed-without-a-set").enqueue(shop.PLAIN_DETAILS)
         return next(iter(app.job("signalled").output(timeout=30))).cursor
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 from millpond.tasks import App, JobCancelled, current, options
 
@@ -21,6 +22,10 @@ TIMEOUT_SECONDS = 0.3
 HAS_ORDER = "order" in options.TaskOptions.__annotations__
 LINE = ("line-1", "line-2", "line-3")
 """Jobs with one `order`. The first waits for a signal."""
+HAS_SENDS = hasattr(App, "pause")
+"""Whether a body can send without a step, an order value can be paused, and `Any` keeps a value's type."""
+DETAILS = {"id": UUID(int=7), "price": Decimal("1.50"), "tags": {"new", "sale"}}
+PLAIN_DETAILS = {"id": UUID(int=7), "sizes": (1, 2)}
 
 
 def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> dict[str, Any]:
@@ -118,4 +123,29 @@ def declare(app: App, effect: Callable[[str], None], *, slow_seconds: float) -> 
 
     if HAS_ORDER:
         task(in_line, order="counter")
+
+    @task
+    def sending() -> list[str]:
+        step("sign up")
+        mail = tasks["plain"].enqueue("welcome")
+        current().wait("verified", str)
+        return [mail.id, step("activate")]
+
+    @task
+    def changing() -> list[str]:
+        """Release f68a6bf9a has stored what its first step did to the basket."""
+        basket: list[str] = []
+        current().step("fill", lambda: basket.append(act("fill")))
+        current().wait("paid", str)
+        return [*basket, step("deliver")]
+
+    @task
+    def typed(details: dict[str, Any]) -> bool:
+        return details in (DETAILS, PLAIN_DETAILS)
+
+    def paused() -> str:
+        return act("resumed")
+
+    if HAS_SENDS:
+        task(paused, order="closed")
     return tasks

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,7 @@ OUTPUTS = {
 }
 STEPS_LEFT = ["apologise", "bill", "confirm", "pack", "refund", "remind", "ship", "wake"]
 FIRST_WITH_ORDER = "a773475ad"
+FIRST_WITH_SENDS = "f68a6bf9a"
 
 
 async def finish_jobs(release: str, **place: Any) -> None:
@@ -53,8 +55,24 @@ async def finish_jobs(release: str, **place: Any) -> None:
             if line:
                 await app.job(line[0]).asignal("open", "yes")
                 await app.job(line[-1]).aresult(WAIT_SECONDS)
-    assert sorted(ran) == sorted([*STEPS_LEFT, *line])
-    assert tuple(name for name in ran if name in line) == line
+            assert sorted(ran) == sorted([*STEPS_LEFT, *line])
+            assert tuple(name for name in ran if name in line) == line
+            if RELEASED.index(release) >= RELEASED.index(FIRST_WITH_SENDS):
+                ran.clear()
+                await finish_jobs_with_sends(app)
+                assert ran == ["activate", "deliver", "resumed"]
+
+
+async def finish_jobs_with_sends(app: App) -> None:
+    await app.job("sending").asignal("verified", "yes")
+    mail, _ = await app.job("sending").aresult(WAIT_SECONDS)
+    assert await app.job(mail).aresult(WAIT_SECONDS) == "welcome"
+    await app.job("changing").asignal("paid", "yes")
+    assert await app.job("changing").aresult(WAIT_SECONDS) == ["fill", "deliver"]
+    for job in ("typed", "typed-without-a-set"):
+        assert await app.job(job).aresult(WAIT_SECONDS) is True
+    await asyncio.to_thread(app.resume, order="closed")
+    assert await app.job("paused").aresult(WAIT_SECONDS) == "resumed"
 
 
 async def check_results(app: App) -> None:

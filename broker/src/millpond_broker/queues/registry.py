@@ -20,7 +20,7 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond.wire.feature_levels import ONCE_UPGRADED, PAUSED_KEYS_LEVEL
+from millpond.wire.feature_levels import ONCE_UPGRADED
 from millpond.wire.jobs import celery_group_of
 from millpond.wire.rate_topics import rate_topics_of
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
@@ -200,13 +200,10 @@ class QueueRegistry:
                 reason=f"{name!r} is a queue of tasks, whose keys are job IDs."
                 f" Use `millpond tasks {verb} APP --order VALUE`"
             )
-        is_supported = self._metadata.image.feature_level >= PAUSED_KEYS_LEVEL
         if pause:
-            if not is_supported:
-                raise InvalidRequest(reason=f"keys can be paused {ONCE_UPGRADED}")
             check_pause(name, group, topic.queues[group], keys)
             await self._metadata.propose(ChangePausedKeys(topic.topic_id, group, pause=tuple(keys)))
-        elif is_supported:
+        else:
             await self._metadata.propose(ChangePausedKeys(topic.topic_id, group, resume=tuple(keys)))
         return self._metadata.image.version
 

@@ -20,7 +20,6 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond.wire.feature_levels import REDRIVE_MARKS_LEVEL
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.internal_producer import InternalProducer
@@ -361,10 +360,16 @@ class WorkQueues:
             if spares_redriven:
                 settle = without_redriven(table, settle)
             count_hidden = hidden_offset_counter(dispatcher.partition)
-            # An older leader would not remove the mark of a message that dies again.
-            is_redrive = replaces_letters and self._metadata.image.feature_level >= REDRIVE_MARKS_LEVEL
             now = self._clock.monotonic()
-            change(table, call.caller, settle, reopen, now, count_hidden=count_hidden, is_redrive=is_redrive)
+            change(
+                table,
+                call.caller,
+                settle,
+                reopen,
+                now,
+                count_hidden=count_hidden,
+                is_redrive=replaces_letters,
+            )
             dispatcher.interrupt()
             (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"

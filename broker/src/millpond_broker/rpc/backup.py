@@ -69,7 +69,7 @@ class BackupService:
             version=current.version,
             has_withdrawals=image.access.has_withdrawals or has_had_role,
             topics=map(_stored_topic, topics),
-            queues=_alter_queue_requests(topics, with_paused_keys=request.with_paused_keys),
+            queues=_alter_queue_requests(topics),
             paused_keys=_stored_paused_keys(topics) if request.with_paused_keys else (),
             queue_defaults=[
                 QueueDefaults(pattern=pattern, settings=dict(to_pairs(settings)))
@@ -194,7 +194,7 @@ class BackupService:
 
 def _stored_topic(topic: TopicImage) -> pb.StoredTopic:
     config = dict(topic.config_set)
-    earlier = config.pop(EARLIER_NOTE, "")  # an older `millpond apply` would take it for a user's note
+    earlier = config.pop(EARLIER_NOTE, "")  # `millpond apply` would take it for a user's note
     request = CreateTopicRequest(
         name=topic.name,
         partitions=len(topic.partitions),
@@ -205,14 +205,10 @@ def _stored_topic(topic: TopicImage) -> pb.StoredTopic:
     return pb.StoredTopic(topic_id=topic.topic_id, request=request, earlier_settings=earlier)
 
 
-def _alter_queue_requests(
-    topics: Iterable[TopicImage], *, with_paused_keys: bool
-) -> Iterator[AlterQueueRequest]:
+def _alter_queue_requests(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRequest]:
     for topic in topics:
         for group, settings in topic.queues.items():
             pairs = {key: text for key, text in to_pairs(settings) if key not in REFUSED}
-            if settings.paused_keys and not with_paused_keys:  # the caller's copy must not deliver them
-                pairs["paused"] = "true"
             yield AlterQueueRequest(topic=topic.name, group=group, set=pairs, may_create=True)
 
 

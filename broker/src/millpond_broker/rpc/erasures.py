@@ -11,7 +11,6 @@ import grpc
 from millpond.v1 import erasures_pb2 as pb
 from millpond.wire.erasures import KEYS_MAX, NO_END
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond.wire.feature_levels import ERASURES_LEVEL, ONCE_UPGRADED
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import QUEUES, SCHEDULED
 from millpond_broker.core.metadata.commands import BeginErasure, ErasedEnds
@@ -43,12 +42,7 @@ class ErasureService:
             "List": unary(pb.ListErasuresRequest, self._list),
         }
 
-    def _check_level(self) -> None:
-        if self._broker.metadata().feature_level < ERASURES_LEVEL:
-            raise InvalidRequest(reason=f"keys can be erased {ONCE_UPGRADED}")
-
     def _checked_keys(self, keys: Iterable[bytes]) -> dict[bytes, None]:
-        self._check_level()
         distinct = dict.fromkeys(keys)
         if not 1 <= len(distinct) <= KEYS_MAX:
             raise InvalidRequest(reason=f"a request needs 1 to {KEYS_MAX} keys")
@@ -72,14 +66,12 @@ class ErasureService:
         return pb.PreparedErasure(**prepared._asdict())
 
     async def _forget_reasons(self, request: pb.ForgetReasonsRequest) -> pb.ForgetReasonsResponse:
-        self._check_level()
         await self._broker.before_erasures().forget_reasons(
             request.topic_id, request.partition, set(request.kept)
         )
         return pb.ForgetReasonsResponse()
 
     async def _begin(self, request: pb.BeginErasureRequest) -> pb.BeginErasureResponse:
-        self._check_level()
         image = self._broker.metadata()
         for named in request.topics:
             topic = erasable_topic(image, named.topic_id)

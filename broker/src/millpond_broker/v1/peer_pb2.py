@@ -24,15 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dmillpond_broker/v1/peer.proto\x12\x14millpond.v1.internal\"\xd3\x02\n\tPeerFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32\x1f.millpond.v1.internal.PeerHelloH\x00\x12\x38\n\tchallenge\x18\x02 \x01(\x0b\x32#.millpond.v1.internal.PeerChallengeH\x00\x12\x30\n\x05proof\x18\x03 \x01(\x0b\x32\x1f.millpond.v1.internal.PeerProofH\x00\x12\x36\n\x08\x61\x63\x63\x65pted\x18\x04 \x01(\x0b\x32\".millpond.v1.internal.PeerAcceptedH\x00\x12\x32\n\x06pieces\x18\x05 \x01(\x0b\x32 .millpond.v1.internal.PeerPiecesH\x00\x12\x34\n\x07refusal\x18\x06 \x01(\x0b\x32!.millpond.v1.internal.PeerRefusalH\x00\x42\x06\n\x04kind\"s\n\x08PeerName\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x14\n\x0c\x64irectory_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\x0c\x12\x13\n\x0bincarnation\x18\x04 \x01(\x0c\x12\x15\n\rfeature_level\x18\x05 \x01(\r\"\xa3\x01\n\tPeerHello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12,\n\x04role\x18\x02 \x01(\x0e\x32\x1e.millpond.v1.internal.PeerRole\x12.\n\x06opener\x18\x03 \x01(\x0b\x32\x1e.millpond.v1.internal.PeerName\x12\x18\n\x10wanted_broker_id\x18\x04 \x01(\r\x12\r\n\x05nonce\x18\x05 \x01(\x0c\"N\n\rPeerChallenge\x12.\n\x06server\x18\x01 \x01(\x0b\x32\x1e.millpond.v1.internal.PeerName\x12\r\n\x05nonce\x18\x02 \x01(\x0c\"E\n\tPeerProof\x12\x0b\n\x03mac\x18\x01 \x01(\x0c\x12\x12\n\ndirect_mac\x18\x02 \x01(\x0c\x12\x11\n\ttext_macs\x18\x03 \x03(\x0cJ\x04\x08\x04\x10\x05\"J\n\x0cPeerAccepted\x12\x0b\n\x03mac\x18\x01 \x01(\x0c\x12\x13\n\x0b\x64irect_port\x18\x02 \x01(\r\x12\x12\n\ndirect_mac\x18\x03 \x01(\x0cJ\x04\x08\x04\x10\x05\"*\n\x0bPeerRefusal\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0b\n\x03mac\x18\x02 \x01(\x0c\"=\n\nPeerPieces\x12/\n\x06pieces\x18\x01 \x03(\x0b\x32\x1f.millpond.v1.internal.PeerPiece\"J\n\tPeerPiece\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\r\n\x05\x66lags\x18\x02 \x01(\r\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x0b\n\x03mac\x18\x04 \x01(\x0c*\x8b\x01\n\x08PeerRole\x12\x19\n\x15PEER_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12PEER_ROLE_METADATA\x10\x01\x12\x15\n\x11PEER_ROLE_CONTROL\x10\x02\x12\x19\n\x15PEER_ROLE_REPLICATION\x10\x03\x12\x1a\n\x16PEER_ROLE_SUBSCRIPTION\x10\x04\x32\xdb\x02\n\x0bPeerService\x12P\n\x08Metadata\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x12O\n\x07\x43ontrol\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x12S\n\x0bReplication\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x12T\n\x0cSubscription\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dmillpond_broker/v1/peer.proto\x12\x14millpond.v1.internal\"\xd3\x02\n\tPeerFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32\x1f.millpond.v1.internal.PeerHelloH\x00\x12\x38\n\tchallenge\x18\x02 \x01(\x0b\x32#.millpond.v1.internal.PeerChallengeH\x00\x12\x30\n\x05proof\x18\x03 \x01(\x0b\x32\x1f.millpond.v1.internal.PeerProofH\x00\x12\x36\n\x08\x61\x63\x63\x65pted\x18\x04 \x01(\x0b\x32\".millpond.v1.internal.PeerAcceptedH\x00\x12\x32\n\x06pieces\x18\x05 \x01(\x0b\x32 .millpond.v1.internal.PeerPiecesH\x00\x12\x34\n\x07refusal\x18\x06 \x01(\x0b\x32!.millpond.v1.internal.PeerRefusalH\x00\x42\x06\n\x04kind\"s\n\x08PeerName\x12\x11\n\tbroker_id\x18\x01 \x01(\r\x12\x14\n\x0c\x64irectory_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\x0c\x12\x13\n\x0bincarnation\x18\x04 \x01(\x0c\x12\x15\n\rfeature_level\x18\x05 \x01(\r\"\xa3\x01\n\tPeerHello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12,\n\x04role\x18\x02 \x01(\x0e\x32\x1e.millpond.v1.internal.PeerRole\x12.\n\x06opener\x18\x03 \x01(\x0b\x32\x1e.millpond.v1.internal.PeerName\x12\x18\n\x10wanted_broker_id\x18\x04 \x01(\r\x12\r\n\x05nonce\x18\x05 \x01(\x0c\"N\n\rPeerChallenge\x12.\n\x06server\x18\x01 \x01(\x0b\x32\x1e.millpond.v1.internal.PeerName\x12\r\n\x05nonce\x18\x02 \x01(\x0c\"8\n\tPeerProof\x12\x0b\n\x03mac\x18\x01 \x01(\x0c\x12\x12\n\ndirect_mac\x18\x02 \x01(\x0cJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"J\n\x0cPeerAccepted\x12\x0b\n\x03mac\x18\x01 \x01(\x0c\x12\x13\n\x0b\x64irect_port\x18\x02 \x01(\r\x12\x12\n\ndirect_mac\x18\x03 \x01(\x0cJ\x04\x08\x04\x10\x05\"*\n\x0bPeerRefusal\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0b\n\x03mac\x18\x02 \x01(\x0c\"=\n\nPeerPieces\x12/\n\x06pieces\x18\x01 \x03(\x0b\x32\x1f.millpond.v1.internal.PeerPiece\"J\n\tPeerPiece\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\r\n\x05\x66lags\x18\x02 \x01(\r\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\x0b\n\x03mac\x18\x04 \x01(\x0c*\x8b\x01\n\x08PeerRole\x12\x19\n\x15PEER_ROLE_UNSPECIFIED\x10\x00\x12\x16\n\x12PEER_ROLE_METADATA\x10\x01\x12\x15\n\x11PEER_ROLE_CONTROL\x10\x02\x12\x19\n\x15PEER_ROLE_REPLICATION\x10\x03\x12\x1a\n\x16PEER_ROLE_SUBSCRIPTION\x10\x04\x32\xdb\x02\n\x0bPeerService\x12P\n\x08Metadata\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x12O\n\x07\x43ontrol\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x12S\n\x0bReplication\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x12T\n\x0cSubscription\x12\x1f.millpond.v1.internal.PeerFrame\x1a\x1f.millpond.v1.internal.PeerFrame(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'millpond_broker.v1.peer_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PEERROLE']._serialized_start=1091
-  _globals['_PEERROLE']._serialized_end=1230
+  _globals['_PEERROLE']._serialized_start=1078
+  _globals['_PEERROLE']._serialized_end=1217
   _globals['_PEERFRAME']._serialized_start=56
   _globals['_PEERFRAME']._serialized_end=395
   _globals['_PEERNAME']._serialized_start=397
@@ -42,15 +42,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PEERCHALLENGE']._serialized_start=680
   _globals['_PEERCHALLENGE']._serialized_end=758
   _globals['_PEERPROOF']._serialized_start=760
-  _globals['_PEERPROOF']._serialized_end=829
-  _globals['_PEERACCEPTED']._serialized_start=831
-  _globals['_PEERACCEPTED']._serialized_end=905
-  _globals['_PEERREFUSAL']._serialized_start=907
-  _globals['_PEERREFUSAL']._serialized_end=949
-  _globals['_PEERPIECES']._serialized_start=951
-  _globals['_PEERPIECES']._serialized_end=1012
-  _globals['_PEERPIECE']._serialized_start=1014
-  _globals['_PEERPIECE']._serialized_end=1088
-  _globals['_PEERSERVICE']._serialized_start=1233
-  _globals['_PEERSERVICE']._serialized_end=1580
+  _globals['_PEERPROOF']._serialized_end=816
+  _globals['_PEERACCEPTED']._serialized_start=818
+  _globals['_PEERACCEPTED']._serialized_end=892
+  _globals['_PEERREFUSAL']._serialized_start=894
+  _globals['_PEERREFUSAL']._serialized_end=936
+  _globals['_PEERPIECES']._serialized_start=938
+  _globals['_PEERPIECES']._serialized_end=999
+  _globals['_PEERPIECE']._serialized_start=1001
+  _globals['_PEERPIECE']._serialized_end=1075
+  _globals['_PEERSERVICE']._serialized_start=1220
+  _globals['_PEERSERVICE']._serialized_end=1567
 # @@protoc_insertion_point(module_scope)

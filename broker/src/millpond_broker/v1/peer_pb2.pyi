@@ -73,14 +73,12 @@ class PeerChallenge(_message.Message):
     def __init__(self, server: _Optional[_Union[PeerName, _Mapping]] = ..., nonce: _Optional[bytes] = ...) -> None: ...
 
 class PeerProof(_message.Message):
-    __slots__ = ("mac", "direct_mac", "text_macs")
+    __slots__ = ("mac", "direct_mac")
     MAC_FIELD_NUMBER: _ClassVar[int]
     DIRECT_MAC_FIELD_NUMBER: _ClassVar[int]
-    TEXT_MACS_FIELD_NUMBER: _ClassVar[int]
     mac: bytes
     direct_mac: bytes
-    text_macs: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, mac: _Optional[bytes] = ..., direct_mac: _Optional[bytes] = ..., text_macs: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, mac: _Optional[bytes] = ..., direct_mac: _Optional[bytes] = ...) -> None: ...
 
 class PeerAccepted(_message.Message):
     __slots__ = ("mac", "direct_port", "direct_mac")

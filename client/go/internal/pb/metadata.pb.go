@@ -299,11 +299,8 @@ type ClusterMetadata struct {
 	HoldsFeatureLevel bool `protobuf:"varint,14,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
 	// The cluster's feature level. Clients must accept a level that they do not know.
 	CurrentFeatureLevel uint32 `protobuf:"varint,16,opt,name=current_feature_level,json=currentFeatureLevel,proto3" json:"current_feature_level,omitempty"`
-	// Only the previous release sets these two, for some kinds. Treat them like `troubles`.
-	Warnings      []*Trouble `protobuf:"bytes,17,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Notices       []*Trouble `protobuf:"bytes,18,rep,name=notices,proto3" json:"notices,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ClusterMetadata) Reset() {
@@ -439,20 +436,6 @@ func (x *ClusterMetadata) GetCurrentFeatureLevel() uint32 {
 		return x.CurrentFeatureLevel
 	}
 	return 0
-}
-
-func (x *ClusterMetadata) GetWarnings() []*Trouble {
-	if x != nil {
-		return x.Warnings
-	}
-	return nil
-}
-
-func (x *ClusterMetadata) GetNotices() []*Trouble {
-	if x != nil {
-		return x.Notices
-	}
-	return nil
 }
 
 // One kind of health problem on one broker.
@@ -926,7 +909,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x0fDescribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"'\n" +
 	"\fWatchRequest\x12\x17\n" +
-	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\x9e\x05\n" +
+	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xc8\x04\n" +
 	"\x0fClusterMetadata\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -946,9 +929,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\rfeature_level\x18\f \x01(\rR\ffeatureLevel\x12\x15\n" +
 	"\x06now_ms\x18\r \x01(\x03R\x05nowMs\x12.\n" +
 	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\x122\n" +
-	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevel\x120\n" +
-	"\bwarnings\x18\x11 \x03(\v2\x14.millpond.v1.TroubleR\bwarnings\x12.\n" +
-	"\anotices\x18\x12 \x03(\v2\x14.millpond.v1.TroubleR\anoticesJ\x04\b\x0f\x10\x10\"Q\n" +
+	"\x15current_feature_level\x18\x10 \x01(\rR\x13currentFeatureLevelJ\x04\b\x0f\x10\x10J\x04\b\x11\x10\x12J\x04\b\x12\x10\x13\"Q\n" +
 	"\aTrouble\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1e\n" +
@@ -1037,23 +1018,21 @@ var file_millpond_v1_metadata_proto_depIdxs = []int32{
 	8,  // 0: millpond.v1.ClusterMetadata.brokers:type_name -> millpond.v1.Broker
 	9,  // 1: millpond.v1.ClusterMetadata.topics:type_name -> millpond.v1.Topic
 	6,  // 2: millpond.v1.ClusterMetadata.troubles:type_name -> millpond.v1.Trouble
-	6,  // 3: millpond.v1.ClusterMetadata.warnings:type_name -> millpond.v1.Trouble
-	6,  // 4: millpond.v1.ClusterMetadata.notices:type_name -> millpond.v1.Trouble
-	5,  // 5: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
-	0,  // 6: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
-	10, // 7: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
-	11, // 8: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
-	3,  // 9: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
-	4,  // 10: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
-	1,  // 11: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
-	5,  // 12: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
-	7,  // 13: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
-	2,  // 14: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
-	12, // [12:15] is the sub-list for method output_type
-	9,  // [9:12] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	5,  // 3: millpond.v1.MetadataUpdate.changed:type_name -> millpond.v1.ClusterMetadata
+	0,  // 4: millpond.v1.Broker.state:type_name -> millpond.v1.BrokerState
+	10, // 5: millpond.v1.Topic.partitions:type_name -> millpond.v1.Partition
+	11, // 6: millpond.v1.Topic.config:type_name -> millpond.v1.Topic.ConfigEntry
+	3,  // 7: millpond.v1.MetadataService.Describe:input_type -> millpond.v1.DescribeRequest
+	4,  // 8: millpond.v1.MetadataService.Watch:input_type -> millpond.v1.WatchRequest
+	1,  // 9: millpond.v1.MetadataService.Tunnel:input_type -> millpond.v1.TunnelRequest
+	5,  // 10: millpond.v1.MetadataService.Describe:output_type -> millpond.v1.ClusterMetadata
+	7,  // 11: millpond.v1.MetadataService.Watch:output_type -> millpond.v1.MetadataUpdate
+	2,  // 12: millpond.v1.MetadataService.Tunnel:output_type -> millpond.v1.TunnelResponse
+	10, // [10:13] is the sub-list for method output_type
+	7,  // [7:10] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_metadata_proto_init() }

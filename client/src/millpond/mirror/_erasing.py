@@ -11,14 +11,13 @@ from millpond._transport.admin.metadata import wait_for_all_leaders
 from millpond._transport.connection.connection import Connection
 from millpond.mirror._staging import Staging
 from millpond.wire.erasures import DIGEST_BYTES, SALT_BYTES
-from millpond.wire.feature_levels import ERASURES_LEVEL
 
 
-async def note_erasures(source: Connection, standby: Connection, head: Head) -> list[str]:
+async def note_erasures(source: Connection, head: Head) -> list[str]:
     """Add the source's new erasures to a head, and give up the records that were staged before them.
 
     Returns the topics with an erasure that is not repeated, so that their copies have to be replaced: the
-    source no longer lists it, or the standby is too old to erase, or has no topics yet.
+    source no longer lists it, or the standby has no topics yet.
     """
     has_gone_back = head.loss is not None  # then the source uses numbers again
     seen = 0 if has_gone_back else head.last_erasure
@@ -28,8 +27,7 @@ async def note_erasures(source: Connection, standby: Connection, head: Head) -> 
     topics = source.view.topics
     response = await calls.of_cluster(source, seen, with_keys=True)
     await wait_for_all_leaders(source, response.last, source.deadline(None))
-    can_erase = standby.view.feature_level >= ERASURES_LEVEL
-    listed = [it for it in response.erasures if it.number > seen and can_erase and head.placed]
+    listed = [it for it in response.erasures if it.number > seen and head.placed]
     new = []
     for erasure in listed:
         ends = [(key.hex(), its) for key, its in (await calls.exact_ends(source, erasure)).items()]
@@ -40,7 +38,7 @@ async def note_erasures(source: Connection, standby: Connection, head: Head) -> 
     links += [(topic.topic_id, topic.last_erasure) for topic in topics.values()]
     missed_ids = {topic_id for topic_id, number in links if number > seen and number not in numbers}
     missed = [topic for topic in topics.values() if topic.topic_id in missed_ids]
-    if missed and can_erase:
+    if missed:
         # This one covers no record. It empties `__standby`, and the internal logs of a former primary.
         ends = [(missed[0].topic_id.hex(), [0])]
         new.append(Erasure(bytes(SALT_BYTES).hex(), bytes(DIGEST_BYTES).hex(), ends))

@@ -136,7 +136,7 @@ class Follower:
         self._applier.topics.forget_changed_leaders()
         await both(check_source_role(self._source.connection), self.staging.read_clock())
         source = self._source.connection
-        for name in await note_erasures(source, self._standby.connection, head):
+        for name in await note_erasures(source, head):
             ids = {topic.name: topic.topic_id.hex() for topic in source.view.topics.values()}
             if name in ids and copies.is_placed(head, name, ids[name]):
                 self._begin_anew(name, ids, "the standby cannot repeat an erase of the source")

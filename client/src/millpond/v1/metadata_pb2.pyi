@@ -45,7 +45,7 @@ class WatchRequest(_message.Message):
     def __init__(self, idle_ms: _Optional[int] = ...) -> None: ...
 
 class ClusterMetadata(_message.Message):
-    __slots__ = ("cluster_id", "version", "controller_id", "brokers", "topics", "batch_bytes_max", "told_by", "unheard_ms", "out_of_touch", "troubles", "tenant", "feature_level", "now_ms", "holds_feature_level", "current_feature_level", "warnings", "notices")
+    __slots__ = ("cluster_id", "version", "controller_id", "brokers", "topics", "batch_bytes_max", "told_by", "unheard_ms", "out_of_touch", "troubles", "tenant", "feature_level", "now_ms", "holds_feature_level", "current_feature_level")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -61,8 +61,6 @@ class ClusterMetadata(_message.Message):
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
     HOLDS_FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
-    WARNINGS_FIELD_NUMBER: _ClassVar[int]
-    NOTICES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     version: int
     controller_id: int
@@ -78,9 +76,7 @@ class ClusterMetadata(_message.Message):
     now_ms: int
     holds_feature_level: bool
     current_feature_level: int
-    warnings: _containers.RepeatedCompositeFieldContainer[Trouble]
-    notices: _containers.RepeatedCompositeFieldContainer[Trouble]
-    def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., controller_id: _Optional[int] = ..., brokers: _Optional[_Iterable[_Union[Broker, _Mapping]]] = ..., topics: _Optional[_Iterable[_Union[Topic, _Mapping]]] = ..., batch_bytes_max: _Optional[int] = ..., told_by: _Optional[int] = ..., unheard_ms: _Optional[int] = ..., out_of_touch: bool = ..., troubles: _Optional[_Iterable[_Union[Trouble, _Mapping]]] = ..., tenant: _Optional[str] = ..., feature_level: _Optional[int] = ..., now_ms: _Optional[int] = ..., holds_feature_level: bool = ..., current_feature_level: _Optional[int] = ..., warnings: _Optional[_Iterable[_Union[Trouble, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Trouble, _Mapping]]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., controller_id: _Optional[int] = ..., brokers: _Optional[_Iterable[_Union[Broker, _Mapping]]] = ..., topics: _Optional[_Iterable[_Union[Topic, _Mapping]]] = ..., batch_bytes_max: _Optional[int] = ..., told_by: _Optional[int] = ..., unheard_ms: _Optional[int] = ..., out_of_touch: bool = ..., troubles: _Optional[_Iterable[_Union[Trouble, _Mapping]]] = ..., tenant: _Optional[str] = ..., feature_level: _Optional[int] = ..., now_ms: _Optional[int] = ..., holds_feature_level: bool = ..., current_feature_level: _Optional[int] = ...) -> None: ...
 
 class Trouble(_message.Message):
     __slots__ = ("kind", "text", "partitions")

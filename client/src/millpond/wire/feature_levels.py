@@ -8,16 +8,10 @@ to the broker's `core/metadata/`. `docs/internals/formats.md` lists the releases
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 28
+FEATURE_LEVEL: Final = 29
 """The latest feature level that this version supports."""
-PREVIOUS_LEVEL: Final = 27
+PREVIOUS_LEVEL: Final = 28
 """The level of the previous release, and the lowest at which a cluster serves. New clusters begin at it."""
-PAUSED_KEYS_LEVEL: Final = 28
-"""A queue can have paused keys, and the settings `on_dead` and `depth_per_key`."""
-ERASURES_LEVEL: Final = 28
-"""The records of keys can be erased (rule E1)."""
-REDRIVE_MARKS_LEVEL: Final = 28
-"""An ordered queue stores which messages were redriven (rule Q10)."""
 
 ONCE_UPGRADED: Final = "once all brokers have been upgraded, and none has MILLPOND_HOLD_FEATURE_LEVEL set"
 """When a new feature becomes available, for errors."""

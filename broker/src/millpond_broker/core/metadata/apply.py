@@ -26,7 +26,7 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond.wire.feature_levels import ERASURES_LEVEL, FEATURE_LEVEL, PAUSED_KEYS_LEVEL
+from millpond.wire.feature_levels import FEATURE_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -112,12 +112,14 @@ from millpond_broker.core.metadata.stored_levels import (
     ACCESS_LEVEL,
     BALANCING_LEVEL,
     CLOCKS_LEVEL,
+    ERASURES_LEVEL,
     ISSUERS_LEVEL,
     KEY_WRITERS_LEVEL,
     LEAVING_LEVEL,
     MOVE_THROTTLE_LEVEL,
     OTHER_KEYS_LEVEL,
     OWNERS_LEVEL,
+    PAUSED_KEYS_LEVEL,
     PROPOSERS_LEVEL,
     QUEUE_SETTINGS_LEVEL,
     REPLICAS_LEVEL,

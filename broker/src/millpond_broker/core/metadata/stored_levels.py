@@ -92,3 +92,7 @@ MOVE_THROTTLE_LEVEL: Final = 27
 """A reassignment stores its own throttle, and `catch_up_rate` is only a limit that a user sets (rule 79)."""
 FAIR_ORDER_LEVEL: Final = 27
 """A queue can have both `order` and `fair` (rule Q19)."""
+PAUSED_KEYS_LEVEL: Final = 28
+"""A queue can have paused keys, and the settings `on_dead` and `depth_per_key`."""
+ERASURES_LEVEL: Final = 28
+"""The records of keys can be erased (rule E1)."""

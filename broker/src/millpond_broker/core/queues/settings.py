@@ -19,10 +19,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import check_fair_order, is_fair_option
-from millpond.wire.feature_levels import PAUSED_KEYS_LEVEL
 from millpond.wire.filters import parse_filter
 from millpond.wire.jobs import is_queue_of_app
-from millpond_broker.core.metadata.stored_levels import ABANDONED_LEVEL, FAIR_ORDER_LEVEL, QUEUE_RULES_LEVEL
+from millpond_broker.core.metadata.stored_levels import (
+    ABANDONED_LEVEL,
+    FAIR_ORDER_LEVEL,
+    PAUSED_KEYS_LEVEL,
+    QUEUE_RULES_LEVEL,
+)
 from millpond_broker.core.queues.paused_keys import KEYS_MAX
 from millpond_broker.core.queues.webhook import SECRET_PREFIX, secret_bytes
 

@@ -252,9 +252,6 @@ class Server(_Side):
         assert self._hello is not None, "`challenge` comes first"
         mac = answer.proof.mac
         direct_mac = answer.proof.direct_mac
-        # If its secret has a byte order mark, the previous release makes the first pair with the raw bytes.
-        if len(answer.proof.text_macs) == 2 and not self._is_valid(mac, b"opener"):
-            mac, direct_mac = answer.proof.text_macs
         if not self._is_valid(mac, b"opener"):
             raise LinkRefused(Reason.SECRET, "its proof is wrong: it has another cluster secret")
         if direct_mac:

@@ -17,7 +17,6 @@ from millpond._transport.connection.retry import ATTEMPT_SECONDS, Answers, Retry
 from millpond.v1 import erasures_pb2 as pb
 from millpond.wire.erasures import NO_END, digests_of
 from millpond.wire.errors import MillpondError, NotEnoughReplicas
-from millpond.wire.feature_levels import ERASURES_LEVEL
 from millpond.wire.records.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -186,10 +185,7 @@ async def of_cluster(
     connection: Connection, first: int = 0, *, with_keys: bool = False
 ) -> pb.ListErasuresResponse:
     """List the erasures of all topics from a number on, for copies of the cluster (rule E6)."""
-    view = connection.view
-    if view.feature_level < ERASURES_LEVEL:
-        return pb.ListErasuresResponse()
-    known = max((topic.last_erasure for topic in view.topics.values()), default=0)
+    known = max((topic.last_erasure for topic in connection.view.topics.values()), default=0)
     request = pb.ListErasuresRequest(first=first, with_keys=with_keys)
     response: pb.ListErasuresResponse = await connection.call_any(
         ERASURES, "List", request, connection.deadline(None), accept=lambda it: it.last >= known

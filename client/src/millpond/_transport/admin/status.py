@@ -102,9 +102,9 @@ async def survey(
         {key: answer.why for key, answer in without.items() if not answer.runs},
         {key: answer.why for key, answer in without.items() if answer.runs},
         {
-            key: tuple(Trouble(each.kind, each.text, each.partitions) for each in listed)
+            key: tuple(Trouble(each.kind, each.text, each.partitions) for each in answer.troubles)
             for key, answer in responses.items()
-            if (listed := (*answer.troubles, *answer.warnings, *answer.notices))
+            if answer.troubles
         },
         metadata.current_feature_level,
         tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),

@@ -81,7 +81,7 @@ async def read_metadata(
     connection: Connection, deadline: Deadline, *, with_paused_keys: bool = False
 ) -> Stored:
     """Read topics, queues and rights. `with_paused_keys` adds the pages of a queue's paused keys to its
-    request. Otherwise such a queue appears as paused.
+    request.
     """
     found: pb.StoredMetadata = await connection.call_any(
         BACKUP,

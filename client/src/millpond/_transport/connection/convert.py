@@ -140,17 +140,9 @@ def topic_of(topic: metadata_pb2.Topic) -> TopicView:
         tuple(partitions),
         topic.replicas,
         topic.min_insync,
-        types.MappingProxyType(_user_facing_config(topic.config)),
+        types.MappingProxyType(dict(topic.config)),
         topic.last_erasure,
     )
-
-
-def _user_facing_config(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return a topic's settings. The previous release sends the policy `both` as `compact,delete`."""
-    config = dict(texts)
-    if config.get("cleanup_policy") == "compact,delete":
-        config["cleanup_policy"] = "both"
-    return config
 
 
 def _partition_of(partition: metadata_pb2.Partition) -> PartitionView:

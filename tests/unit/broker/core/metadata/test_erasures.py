@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from millpond.wire.erasures import DIGEST_BYTES, KEYS_MAX
 from millpond.wire.errors import ErrorCode
-from millpond.wire.feature_levels import ERASURES_LEVEL
 from millpond_broker.core.metadata.apply import from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import BeginErasure, ConfirmErasure, ErasedEnds, SetAgreedTime
 from millpond_broker.core.metadata.erasures import KEPT_MS
+from millpond_broker.core.metadata.stored_levels import ERASURES_LEVEL
 from tests.support.builders.metadata import id_of
 from tests.unit.broker.core.metadata.levels import at_level
 

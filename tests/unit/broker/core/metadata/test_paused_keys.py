@@ -9,9 +9,9 @@ import tracemalloc
 import pytest
 
 from millpond.wire.errors import ErrorCode
-from millpond.wire.feature_levels import PAUSED_KEYS_LEVEL
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import ChangePausedKeys, DeleteQueue, SetQueue
+from millpond_broker.core.metadata.stored_levels import PAUSED_KEYS_LEVEL
 from millpond_broker.core.queues import settings
 from millpond_broker.core.queues.paused_keys import PausedKeys
 from millpond_broker.core.queues.placement.record_keys import order_key

@@ -141,8 +141,7 @@ HANDSHAKE_FIELDS = [
         }.items()
     )
     for path in fields_of(message)
-    if path != ("text_macs",)  # a second proof, which counts only in place of the first: see its own test
-    and path[-1] != "feature_level"  # the previous release leaves it out of its MACs
+    if path[-1] != "feature_level"  # the previous release leaves it out of its MACs
 ]
 
 
@@ -350,18 +349,3 @@ def test_a_secret_with_a_byte_order_mark_counts_as_its_text(tmp_path, encoding: 
         at_opener, at_server = handshake(opener_secret=one, server_secret=two)
         assert at_opener.key == at_server.key
     assert refused(lambda: handshake(opener_secret=marked, server_secret=SECRET + b"!")) is Reason.SECRET
-
-
-@pytest.mark.parametrize("altered", [None, 0, 1])
-def test_the_previous_release_may_prove_the_text_in_a_second_pair_of_macs(altered: int | None) -> None:
-    def alter(frame: pb.PeerFrame) -> pb.PeerFrame:
-        macs = [frame.proof.mac, frame.proof.direct_mac]
-        if altered is not None:
-            macs[altered] = b"x" * 32
-        return pb.PeerFrame(proof=pb.PeerProof(mac=b"r" * 32, direct_mac=b"r" * 32, text_macs=macs))
-
-    wire = same, same, alter, same
-    if altered is None:
-        assert handshake(wire) == handshake()
-    else:
-        assert refused(lambda: handshake(wire)) is Reason.SECRET
